@@ -11,22 +11,15 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::thread;
-use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
-use rustix::fs::fstatvfs;
+use bytes::BytesMut;
+use rustix::fs::{Advice, fadvise, fstatvfs};
 use rustix::process::geteuid;
 
 use super::removal::Removal;
 use super::writeback::Paced;
+use super::zeroes;
 use super::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
-
-/// Zeroes are written in pieces of this many bytes.
-const ZERO_PIECE: usize = 512 << 10;
-
-/// The least pause between two of them.
-const ZERO_PAUSE: Duration = Duration::from_millis(2);
 
 /// Open files kept at most; all are forgotten when there are more.
 const HANDLES_MAX: usize = 64;
@@ -155,6 +148,12 @@ impl FileDisk {
                 }
                 drop(handles);
                 self.sync_parents(&[*from, *to])?;
+                if matches!(to, FileName::Log(_))
+                    && let Ok(handle) = self.handle(*to)
+                {
+                    // What a start has read of it is in the way of direct writes (`zeroes`). Only advice.
+                    let _ = fadvise(&handle.file, 0, None, Advice::DontNeed);
+                }
             }
             Op::Remove { file } => {
                 // Whoever reads it goes on, and closes it last.
@@ -182,7 +181,7 @@ impl FileDisk {
         let created = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         let handle = Paced::new(created);
         let filled = ask_for_room(&handle.file, len)
-            .and_then(|()| write_zeroes(&handle, len))
+            .and_then(|()| zeroes::write(&handle, len))
             .and_then(|()| handle.file.sync_all());
         if let Err(error) = filled {
             // The first error is the one that tells; a leftover is removed at the next open.
@@ -242,23 +241,6 @@ impl Disk for FileDisk {
     }
 }
 
-/// Leaves the disk to others for as long as each piece took, and a little more.
-fn write_zeroes(handle: &Paced, len: u64) -> io::Result<()> {
-    let zeroes = Bytes::from(vec![0; ZERO_PIECE.min(len as usize)]);
-    let mut at = 0;
-    while at < len {
-        let begun = Instant::now();
-        let piece = (len - at).min(zeroes.len() as u64) as usize;
-        handle.file.write_all_at(&zeroes[..piece], at)?;
-        handle.on_written(piece)?;
-        at += piece as u64;
-        if at < len {
-            thread::sleep(begun.elapsed().max(ZERO_PAUSE));
-        }
-    }
-    Ok(())
-}
-
 fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
@@ -266,6 +248,9 @@ fn sync_directory(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
+    use std::time::Instant;
+
+    use bytes::Bytes;
 
     use super::*;
     use crate::disk::read;

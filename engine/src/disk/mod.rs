@@ -33,6 +33,9 @@ pub mod file;
 // Cached writes leave as they are made.
 mod writeback;
 
+// New files, filled.
+mod zeroes;
+
 // The room of removed files is given back in pieces.
 mod removal;
 

@@ -10,7 +10,10 @@ use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// So many bytes gather before they are sent on their way; at most twice as many wait in the disk's queue.
-const GATHERED_MAX: u64 = 512 << 10;
+const GATHERED_MAX: u64 = 256 << 10;
+
+/// A shorter write counts as this long: each is a request of its own, and takes the disk about as much time.
+const WRITE_LEN_MIN: usize = 32 << 10;
 
 /// An open file.
 #[derive(Debug)]
@@ -27,7 +30,8 @@ impl Paced {
 
     /// `len` more bytes were written into the page cache. Waits for those that are on their way if there are many.
     pub fn on_written(&self, len: usize) -> io::Result<()> {
-        let gathered = self.gathered.fetch_add(len as u64, Ordering::Relaxed) + len as u64;
+        let len = len.max(WRITE_LEN_MIN) as u64;
+        let gathered = self.gathered.fetch_add(len, Ordering::Relaxed) + len;
         if gathered < GATHERED_MAX {
             return Ok(());
         }
