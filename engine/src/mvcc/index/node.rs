@@ -4,6 +4,7 @@
 //! a page may be any bytes and still only gives `Error::Damaged`. Edits that rearrange a page are in `items`.
 
 use std::cmp::Ordering;
+use std::hint::black_box;
 
 use super::Error;
 use super::layout::{
@@ -13,6 +14,8 @@ use super::layout::{
 };
 use super::overflow;
 use crate::map::page::{PAGE_SIZE, Page, PageNo, ReadPages};
+
+const CACHE_LINE: usize = 64;
 
 /// A leaf or inner page.
 #[derive(Clone, Copy)]
@@ -161,6 +164,8 @@ impl<'a> Node<'a> {
         };
         let want = u32::from_be_bytes(head(suffix));
         let head_of = |slot: &[u8; SLOT]| u32::from_be_bytes([slot[0], slot[1], slot[2], slot[3]]);
+        // A slot of each cache line, so that they come from memory side by side and not one with each step of the search.
+        black_box(self.slots.iter().step_by(CACHE_LINE / SLOT).fold(0, |all, slot| all | slot[0]));
         let mut low = first + self.slots[first..].partition_point(|slot| head_of(slot) < want);
         let mut high = low;
         // Most often one entry at most has this head; the prefix of a page that spans a border can be short, though.
