@@ -34,6 +34,8 @@ impl Jumps {
             Some(stack) => stack,
             // A first version with one before it is of a key that is deleted and made again: locks are, without end.
             None if version != 1 && version < VERSION_MIN => return None,
+            // Its versions are few for the size of the history, and a crowd of such keys would only empty the book.
+            None if seq.0 - prev.0 > STACKS_MAX as u64 => return None,
             None => vec![(1, prev)],
         };
         match stack[..] {
