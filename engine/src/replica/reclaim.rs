@@ -51,6 +51,12 @@ const BURST_BYTES: u64 = 512 << 10;
 /// dead records faster than it finds them.
 const SCAN_SECONDS: u64 = 15;
 
+/// Steps beside the pace for each record that is written, at most. More would cost writers more than their own work.
+const ASSIST_STEPS_MAX: u64 = 2;
+
+/// Records that count for it in one turn.
+const ASSISTING_MAX: u64 = 1024;
+
 /// Index entries that may be removed before the version that lacks them is published: until then both are in memory.
 const UNPUBLISHED_MAX: u64 = 512;
 
@@ -102,6 +108,8 @@ pub struct Reclaiming {
     at: Option<Instant>,
     /// Keys forgotten at the last publication.
     shown: u64,
+    /// The last record at the turn before.
+    last_seq: u64,
 }
 
 impl Reclaiming {
@@ -188,6 +196,7 @@ impl Replica {
     pub(super) fn reclaim(&mut self, now: Instant) -> Result<(), Fatal> {
         let (pace, ahead) = (self.pace(), self.store.records_to_scan());
         self.reclaiming.refill(now, pace, ahead);
+        let assist = self.assist(ahead > 0);
         if self.stopping {
             self.reclaiming.busy = false;
             return Ok(());
@@ -210,11 +219,11 @@ impl Replica {
             return Ok(());
         }
         let moved = self.store.reclaimed().tally().moved;
-        let given = Spend { steps: pace.steps, bytes: self.reclaiming.bytes.whole() };
+        let given = Spend { steps: pace.steps + assist, bytes: self.reclaiming.bytes.whole() };
         let mut left = given;
         let outcome = self.store.reclaim(floor, &mut left);
         self.reclaiming.bytes.spend(given.bytes - left.bytes);
-        self.reclaiming.records.spend(i64::from(given.steps - left.steps));
+        self.reclaiming.records.spend(i64::from(pace.steps.saturating_sub(left.steps)));
         match outcome {
             Ok(more) => self.reclaiming.busy = more,
             Err(cold) => self.reclaiming.cold = self.want(&cold)? != Coming::Now,
@@ -230,6 +239,17 @@ impl Replica {
             self.reclaiming.shown = forgotten;
         }
         Ok(())
+    }
+
+    /// Steps for what was written since the turn before, as a mutator assists Go's collector: under load turns grow long, and one
+    /// slice each would fall behind. A scan is cheap. Moving gets more the more is dead, and so settles where it keeps up.
+    fn assist(&mut self, is_scanning: bool) -> u32 {
+        let history = self.store.history();
+        let last_seq = history.records().last_seq().0;
+        let written = last_seq.saturating_sub(std::mem::replace(&mut self.reclaiming.last_seq, last_seq));
+        let most = written.min(ASSISTING_MAX) * ASSIST_STEPS_MAX;
+        let (dead, live) = (history.dead_bytes(), history.size() - history.dead_bytes());
+        (if is_scanning || dead >= live { most } else { most * dead / live }) as u32
     }
 
     /// Whether an answer is not with the driver yet, who cannot say what it names. A read that may go on needs no such care:

@@ -120,6 +120,6 @@ pub fn is_alive<W: WritePages>(
     if newest.modified <= floor || seeded::is(Bug::FreeVisibleVersion) {
         return Ok(false);
     }
-    let shown = history.records().version_at(newest.seq, floor_last)?;
-    Ok(shown.is_some_and(|shown| shown.seq() == record.seq()))
+    // Its number is enough: the version itself is old, and most likely cold.
+    Ok(history.records().seq_at(newest.seq, floor_last)? == Some(record.seq()))
 }
