@@ -26,7 +26,7 @@ pub(super) const WINDOW: u32 = 64;
 const LOADS_MAX: usize = 8;
 
 /// Windows the background preload has in flight at most.
-const PRELOADS_MAX: usize = 2;
+const PRELOADS_MAX: usize = 6;
 
 /// Brings pages in. One beside the writer, whose turn it shares.
 #[derive(Debug, Default)]

@@ -19,6 +19,9 @@ use crate::response::Response;
 use crate::seeded::{self, Bug};
 use crate::wal::EntryId;
 
+/// Entries of a replay that are applied before their version is published: each may have a page of its own until then.
+const REPLAY_BATCH: u64 = 1 << 17;
+
 /// Committed and not applied.
 #[derive(Debug, Default)]
 pub struct ApplyQueue {
@@ -33,14 +36,16 @@ pub struct ApplyQueue {
     applied: EntryId,
     /// The last entry whose effect is published.
     published: EntryId,
+    /// The last entry that the log had at the start.
+    replay_end: u64,
     /// When something was applied last.
     pub last_at: Option<Instant>,
 }
 
 impl ApplyQueue {
-    /// Nothing to do; the store holds the effects of all entries up to `applied`.
-    pub fn new(applied: EntryId) -> ApplyQueue {
-        ApplyQueue { applied, published: applied, ..ApplyQueue::default() }
+    /// Nothing to do; the store holds the effects of all entries up to `applied`, and the log ends at `replay_end`.
+    pub fn new(applied: EntryId, replay_end: u64) -> ApplyQueue {
+        ApplyQueue { applied, published: applied, replay_end, ..ApplyQueue::default() }
     }
 
     /// Adds committed entries.
@@ -78,15 +83,26 @@ impl Replica {
             if !self.apply_front(now, &mut budget)? {
                 break;
             }
-            if was_begun && self.applies.current.is_none() {
+            if was_begun && self.applies.current.is_none() && !self.replays_on() {
                 // An earlier turn's. If each ended inside of the next one, none would have an answer.
                 self.publish(now)?;
             }
         }
-        if self.applies.current.is_none() && self.applies.applied != self.applies.published {
+        if self.applies.current.is_none()
+            && self.applies.applied != self.applies.published
+            && !self.replays_on()
+        {
             self.publish(now)?;
         }
         Ok(())
+    }
+
+    /// Whether more of what the log had at the start comes next. Nobody reads yet, and every publication would have the same
+    /// pages copied once more.
+    fn replays_on(&self) -> bool {
+        let ApplyQueue { entries, applied, published, replay_end, .. } = &self.applies;
+        let has_more = applied.index < *replay_end && !entries.is_empty();
+        has_more && applied.index - published.index < REPLAY_BATCH && !self.is_history_behind()
     }
 
     /// Whether there is something to apply, and room for what it writes: an entry may make much more history than it is long, for a

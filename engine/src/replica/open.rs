@@ -176,7 +176,7 @@ pub fn open(
         proposals: Proposals::new(if seeded::is(Bug::ReuseRequestIds) { 0 } else { nonce }),
         changes: Changes::default(),
         belonging: Belonging::default(),
-        applies: ApplyQueue::new(applied),
+        applies: ApplyQueue::new(applied, recovered.last().index),
         reads: Reads::default(),
         leadership: Leadership::default(),
         handover: Handover::default(),
