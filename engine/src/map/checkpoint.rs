@@ -29,8 +29,8 @@ use super::space::{Place, Space};
 use crate::disk::{Disk, Durability, FileName, Op, Outcome, Owner, Token};
 use crate::seeded::{self, Bug};
 
-/// Longest write, in pages: 1 MiB.
-const RUN_PAGES_MAX: u32 = 256;
+/// Longest write, in pages: 256 KiB.
+const RUN_PAGES_MAX: u32 = 64;
 
 /// Writes outstanding at most.
 const WRITES_MAX: usize = 4;
@@ -46,6 +46,8 @@ pub struct Checkpoint {
     meta: Meta,
     /// Pages not written yet, the bitmap's included.
     unwritten: Bitmap,
+    /// Where the last run began.
+    cursor: u32,
     /// Tree pages written, for settling.
     dirty: Bitmap,
     /// Slots in use by this version: the contents of the bitmap pages.
@@ -81,6 +83,7 @@ impl Checkpoint {
             next_id: meta.generation << 32,
             meta,
             unwritten,
+            cursor: 0,
             dirty,
             in_use,
             step: Step::Pages,
@@ -212,6 +215,19 @@ impl Checkpoint {
         Ok(())
     }
 
+    /// Slots of older versions need no memory. Where keys are written all over, they are twice as many as the tree's own.
+    /// For a store at rest: each stretch interrupts the other processors, and under load it would be back at once.
+    pub fn vacate(&self) {
+        if !self.space.is_mapped() {
+            return;
+        }
+        let mut from = 0;
+        while let Some(first) = self.in_use.next_absent(from, self.meta.page_count) {
+            from = self.in_use.next_from(first).unwrap_or(self.meta.page_count);
+            self.space.vacate(PageNo(first), from - first);
+        }
+    }
+
     /// The end: its number and the pages that are resident in the mapping.
     pub(super) fn into_durable(self, space: &Arc<Space>) -> (u64, Bitmap) {
         assert!(Arc::ptr_eq(&self.space, space), "a checkpoint of another index");
@@ -221,7 +237,8 @@ impl Checkpoint {
 
     /// The next run of neighbouring pages, in order of slot.
     fn next_run(&mut self) -> Option<(Range<u32>, Op)> {
-        let first = self.unwritten.next_from(0)?;
+        let first = self.unwritten.next_from(self.cursor).or_else(|| self.unwritten.next_from(0))?;
+        self.cursor = first;
         let end = self.unwritten.next_absent(first, first + RUN_PAGES_MAX).unwrap_or(first + RUN_PAGES_MAX);
         let mut data = BytesMut::zeroed((end - first) as usize * PAGE_SIZE);
         let (copies, _) = data.as_chunks_mut::<PAGE_SIZE>();

@@ -102,6 +102,7 @@ pub use checkpoint::Checkpoint;
 pub use epoch::{TAG_WORDS, Tag, Version};
 pub use load::{Load, Loader, Populate, Populated, Wanted};
 pub use open::{Opened, open, open_anew, peek};
+pub use range::give_back;
 pub use reader::{Guard, Reader};
 pub use space::Locator;
 pub use writer::{Usage, Walk, Writer};

@@ -5,6 +5,8 @@
 
 use std::ptr::NonNull;
 
+use bytes::Bytes;
+
 use super::page::PAGE_SIZE;
 
 /// Units opened at a time: 2 MiB, a huge page where the system grants one. The range starts on such a boundary.
@@ -17,6 +19,19 @@ pub(super) enum Unpopulated {
     Read(std::io::Error),
     /// The memory may not be locked (RLIMIT_MEMLOCK, or too many mappings), or the kernel is too old to populate.
     Unlockable,
+}
+
+/// Frees a long buffer so that the system has its memory, not only the allocator, which keeps what lies between things in use.
+/// One that somebody else has too is just dropped.
+pub fn give_back(buffer: Bytes) {
+    let Ok(mut buffer) = buffer.try_into_mut() else { return };
+    let unit = rustix::param::page_size();
+    let skip = buffer.as_ptr().align_offset(unit).min(buffer.len());
+    let pages = &mut buffer[skip..];
+    if !cfg!(miri) {
+        // SAFETY: whole pages of a buffer that is ours alone; it is as if zeroes were written to them.
+        unsafe { libc::madvise(pages.as_mut_ptr().cast(), pages.len() / unit * unit, libc::MADV_DONTNEED) };
+    }
 }
 
 /// A reserved range of addresses.
@@ -92,6 +107,17 @@ impl Range {
         Ok(())
     }
 
+    /// Lets the system have the memory of open units.
+    ///
+    /// # Safety
+    ///
+    /// - Nobody reads or writes them: they become zeroes.
+    pub unsafe fn close(&self, first: u32, count: u32) {
+        let (start, len) = self.stretch(first, count);
+        // SAFETY: the units lie inside our own reservation, and are unused by the caller's duty.
+        unsafe { libc::madvise(start, len, libc::MADV_DONTNEED) };
+    }
+
     /// Places a read-only mapping of the file over the first `units`, whatever its length.
     pub fn map_file(&self, file: &std::fs::File, units: usize) -> std::io::Result<()> {
         use std::os::fd::AsRawFd;
@@ -142,6 +168,14 @@ impl Range {
         }
     }
 
+    /// Lets the system have the memory of mapped units without unlocking their addresses, which would split its record of the
+    /// mapping. Linux before 5.18 does not know how, and they stay.
+    pub fn vacate(&self, first: u32, count: u32) {
+        let (start, len) = self.stretch(first, count);
+        // SAFETY: the units lie in our own mapping of a file, which is read-only: the next touch reads them again.
+        unsafe { libc::madvise(start, len, libc::MADV_DONTNEED_LOCKED) };
+    }
+
     /// Address and length in bytes of some units, for a system call.
     fn stretch(&self, first: u32, count: u32) -> (*mut libc::c_void, usize) {
         assert!(
@@ -176,6 +210,12 @@ impl Range {
 
     pub fn open(&self, _: u32, _: u32) -> std::io::Result<()> {
         Ok(())
+    }
+
+    pub unsafe fn close(&self, _: u32, _: u32) {}
+
+    pub fn vacate(&self, _: u32, _: u32) {
+        unreachable!("nothing can be mapped under Miri")
     }
 
     pub fn map_file(&self, _: &std::fs::File, _: usize) -> std::io::Result<()> {

@@ -215,6 +215,25 @@ impl Space {
         self.range.open(self.first_frame + first.0, CHUNK_UNITS)
     }
 
+    /// Undoes [`Space::open_chunk`].
+    ///
+    /// # Safety
+    ///
+    /// - All frames of the chunk are free.
+    pub unsafe fn close_chunk(&self, first: Frame) {
+        // SAFETY: nobody reads or writes a free frame.
+        unsafe { self.range.close(self.first_frame + first.0, CHUNK_UNITS) };
+    }
+
+    /// Lets the system have slots of the mapping that hold no page of the tree, whatever is locked around them.
+    pub fn vacate(&self, first: PageNo, count: u32) {
+        assert!(
+            self.mapped && first.0 + count <= self.limits.page_count_max,
+            "{first:?} is not in a mapping"
+        );
+        self.range.vacate(first.0, count);
+    }
+
     /// Faults in `count` pages of the mapping from `first` on and locks them in memory.
     ///
     /// Errors: reading failed (the kernel reports it here instead of by SIGBUS), or locking is not allowed.

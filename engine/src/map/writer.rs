@@ -22,6 +22,9 @@ use super::space::{Locator, Place, Space};
 /// departed with it, for each may wait several times, and there must not be more and more of them.
 const RECLAIM_STEP_MAX: usize = 4096;
 
+/// A sweep forgets one in so many of the pages that are expected: half of them in 90 sweeps.
+const FADING_PART: u32 = 128;
+
 /// The writer of the index. There is one, on the state core.
 #[derive(Debug)]
 pub struct Writer {
@@ -47,7 +50,7 @@ struct Durable {
     out: bool,
     /// Pages it may still read although the tree dropped them.
     parked: Vec<PageNo>,
-    /// Pages of the newest checkpoint, as an estimate of the next one.
+    /// Pages of the newest checkpoint, as an estimate of the next one that fades with each sweep.
     page_count: u32,
 }
 
@@ -66,7 +69,7 @@ pub struct Usage {
     pub waiting: usize,
     /// Pages in memory, of any version, in frames or in the mapping.
     pub resident: u32,
-    /// Frames opened so far, used or not: the anonymous memory.
+    /// Frames that are open, used or not: the anonymous memory.
     pub frames: u32,
     /// Frames opened and free.
     pub frames_free: u32,
@@ -211,7 +214,21 @@ impl Writer {
 
     /// Work for the background thread: frames to fault in ahead of need.
     pub fn poll_prefault(&mut self) -> Option<Prefault> {
-        self.frames.poll_prefault(self.durable.page_count.max(self.slots.dirty_count()))
+        self.frames.poll_prefault(self.expected_count())
+    }
+
+    /// Some time has passed: gives up to 2 MiB of frames back to the system that were for a busier one.
+    pub fn sweep(&mut self) {
+        self.reclaim();
+        if !self.durable.out {
+            self.durable.page_count -= self.durable.page_count.div_ceil(FADING_PART);
+            self.frames.shrink(self.expected_count());
+        }
+    }
+
+    /// Pages that the next checkpoint may have.
+    fn expected_count(&self) -> u32 {
+        self.durable.page_count.max(self.slots.dirty_count())
     }
 
     /// The background thread did it.

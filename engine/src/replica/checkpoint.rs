@@ -29,12 +29,14 @@ pub struct CheckpointJob {
     /// The pages. Drive it operation by operation, or with [`CheckpointJob::run`].
     pub checkpoint: map::Checkpoint,
     applied: EntryId,
+    /// Nothing was written for a while before it.
+    is_at_rest: bool,
 }
 
 impl CheckpointJob {
     /// A job of a state that holds the effects of all entries up to `applied`.
     pub(crate) fn new(checkpoint: map::Checkpoint, applied: EntryId) -> CheckpointJob {
-        CheckpointJob { checkpoint, applied }
+        CheckpointJob { checkpoint, applied, is_at_rest: false }
     }
 
     /// Does all of it, waiting for the disk; `pause` is called between operations and decides the pace. Comes back early
@@ -45,7 +47,14 @@ impl CheckpointJob {
             self.checkpoint.on_completed(token, outcome)?;
             pause();
         }
-        if self.checkpoint.is_full() { Ok(()) } else { self.checkpoint.settle() }
+        if self.checkpoint.is_full() {
+            return Ok(());
+        }
+        self.checkpoint.settle()?;
+        if self.is_at_rest {
+            self.checkpoint.vacate();
+        }
+        Ok(())
     }
 }
 
@@ -111,7 +120,7 @@ impl Replica {
         let idle = matches!(self.checkpoints.step, Step::Idle) && self.store.history().is_stable();
         if idle && self.applies.is_settled() {
             if self.is_checkpoint_due(now) {
-                self.pin_checkpoint()?;
+                self.pin_checkpoint(now)?;
             } else if self.is_drained() {
                 self.wal.push_stop(self.pushed.0);
                 self.checkpoints.step = Step::Final;
@@ -133,6 +142,11 @@ impl Replica {
         self.stopping && self.proposals.waiting() == 0 && !self.applies.has_work()
     }
 
+    /// Nothing was applied for a while.
+    pub(super) fn is_at_rest(&self, now: Instant) -> bool {
+        self.applies.last_at.is_some_and(|at| now.duration_since(at) >= self.config.checkpoint_idle)
+    }
+
     fn is_checkpoint_due(&self, now: Instant) -> bool {
         let published = self.applies.published();
         if self.needs_checkpoint() {
@@ -144,14 +158,12 @@ impl Replica {
         let entries = published.index - self.checkpoints.durable.index;
         let logged = self.logged_bytes - self.checkpoints.log_bytes;
         let bytes = logged.max(self.store.put_bytes() - self.checkpoints.put_bytes);
-        let idle =
-            self.applies.last_at.is_some_and(|at| now.duration_since(at) >= self.config.checkpoint_idle);
         let full = entries >= self.config.checkpoint_entries || bytes >= self.config.checkpoint_log_bytes;
         let full = full || self.wal.behind_bytes() >= BEHIND_MAX * self.config.checkpoint_log_bytes;
-        full || idle || self.is_drained()
+        full || self.is_at_rest(now) || self.is_drained()
     }
 
-    fn pin_checkpoint(&mut self) -> Result<(), Fatal> {
+    fn pin_checkpoint(&mut self, now: Instant) -> Result<(), Fatal> {
         let mark = self.store.history_mut().begin_checkpoint();
         // Publishes the rows of chunks that the mark finished.
         let (root, state) = match self.store.publish_for_checkpoint() {
@@ -173,7 +185,7 @@ impl Replica {
         }
         let checkpoint = self.store.pages_mut().begin_checkpoint(&payload.encode());
         self.store.history_mut().on_checkpoint_pinned();
-        let job = Box::new(CheckpointJob::new(checkpoint, applied));
+        let job = Box::new(CheckpointJob { checkpoint, applied, is_at_rest: self.is_at_rest(now) });
         self.checkpoints.step = Step::Waiting { job, log: self.pushed };
         self.checkpoints.log_bytes = self.logged_bytes;
         self.checkpoints.put_bytes = self.store.put_bytes();

@@ -78,6 +78,9 @@ mod transfers;
 // What compaction made dead is given back.
 mod reclaim;
 
+// So is memory that nobody uses.
+mod memory;
+
 // A disk without room.
 mod space;
 
@@ -306,6 +309,8 @@ pub struct Config {
     pub checkpoint_idle: Duration,
     /// Reclaim.
     pub reclaim: Pace,
+    /// Between two steps that give unused memory back.
+    pub sweep_interval: Duration,
     /// Bytes kept free for when the disk is full; 0 for none.
     pub reserve_bytes: u64,
     /// So long a token is good that nobody shows (`--auth-token-ttl`).
@@ -341,6 +346,7 @@ impl Config {
             checkpoint_entries: 300_000,
             checkpoint_idle: Duration::from_secs(5),
             reclaim: Pace::default(),
+            sweep_interval: Duration::from_millis(100),
             reserve_bytes: 16 << 20,
             token_ttl: Duration::from_secs(300),
             lease_notes: None,
@@ -391,6 +397,7 @@ pub struct Replica {
     /// Bytes of entries handed to the log since the start.
     logged_bytes: u64,
     next_tick: Instant,
+    next_sweep: Instant,
     stopping: bool,
     /// Size of the data when the quota refused a write, until the alarm is lowered.
     full_at: Option<u64>,
@@ -433,6 +440,7 @@ impl Replica {
             return self.pump_transfers(now);
         }
         self.reclaim(now)?;
+        self.sweep(now);
         self.hear_outposts(now)?;
         // Before anything is proposed in its name: it may lead no more, or again.
         self.follow_leadership(now);

@@ -199,6 +199,7 @@ pub fn open(
         logged: (recovered.hard_state.term, recovered.hard_state.vote),
         logged_bytes: 0,
         next_tick: now + config.heartbeat,
+        next_sweep: now,
         stopping: false,
         full_at: None,
         raises_no_space: false,

@@ -44,6 +44,8 @@ impl Build {
         };
         let old: Vec<u64> = disk.list()?.iter().filter_map(segment).collect();
         let newest = old.iter().copied().max().unwrap_or(0);
+        // Nobody reads this history: it is opened again.
+        let config = history::Config { resident_bytes: 0, ..config };
         let mut build = Build {
             index: Index::new(writer, Root::EMPTY),
             history: History::begin_import(config, newest),

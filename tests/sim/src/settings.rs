@@ -145,6 +145,7 @@ impl Settings {
         config.checkpoint_entries = self.checkpoint_entries;
         config.checkpoint_log_bytes = 64 << 10;
         config.checkpoint_idle = self.checkpoint_idle;
+        config.sweep_interval = self.checkpoint_idle;
         config.lease_notes = self.clients.is_multiple_of(2).then_some(LEASE_NOTES);
         config
     }

@@ -6,9 +6,10 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::super::page::{PAGE_SIZE, PageNo, ReadPages};
+use super::super::page::{PAGE_SIZE, PageNo, ReadPages, WritePages};
 use super::super::{Load, Loader, MapError, Opened, TAG_WORDS, Wanted, Writer, open};
 use super::toy::{LIMITS, build, change, children, values};
+use crate::disk::mem::MemDisk;
 use crate::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
 
 /// One index file in the directory for temporary files, removed at the end.
@@ -199,4 +200,22 @@ fn windows_are_evicted_as_a_whole_once_cold_and_found_again() {
         loader.load(&mut writer, &mut disk, miss.page).unwrap();
     }
     assert_eq!(values(&writer, root).unwrap(), (0..200).collect::<Vec<_>>());
+}
+
+#[test]
+fn frames_of_a_busy_time_go_back_to_the_system_and_are_opened_again() {
+    let mut disk = MemDisk::new();
+    let mut writer = open(&mut disk, None, Default::default()).unwrap().writer;
+    for _ in 0..2 {
+        let passing: Vec<_> = (0..8_000).map(|_| writer.allocate()).collect();
+        let root = build(&mut writer, &[1, 2, 3]);
+        passing.into_iter().for_each(|no| writer.retire(no));
+        writer.publish(root, [0; TAG_WORDS]);
+        let (room, in_use) = (writer.frames.room(), frames_in_use(&writer));
+        assert_eq!(writer.usage().frames, 8_192);
+        (0..20).for_each(|_| writer.sweep());
+        assert_eq!(writer.usage().frames, 2_560);
+        assert_eq!((writer.frames.room(), frames_in_use(&writer)), (room, in_use));
+        assert_eq!(values(&writer, root).unwrap(), [1, 2, 3]);
+    }
 }

@@ -94,6 +94,11 @@ impl ColdRecords {
         }
     }
 
+    /// Whether it was asked for and has not come.
+    pub fn is_wanted(&self, wanted: Wanted) -> bool {
+        self.wanted.contains(&wanted)
+    }
+
     /// The next thing to read, if one more may be under way.
     pub fn take(&mut self) -> Option<Wanted> {
         if self.has_next() { self.queue.pop_front() } else { None }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::disk::FileName;
 use crate::mvcc::history::chunk::Table;
+use crate::mvcc::history::resident::Reads;
 use crate::types::{Revision, Seq};
 
 /// What the index keeps about a finished chunk, in a small table keyed by `first_seq`.
@@ -102,9 +103,21 @@ pub struct Slot {
     pub bytes: Option<Bytes>,
     /// The file has it too, so that the bytes may go.
     pub written: bool,
+    /// How much it is read.
+    pub reads: Reads,
 }
 
 impl Slot {
+    /// One that is in its file only.
+    pub fn cold(info: ChunkInfo) -> Slot {
+        Slot { info, table: None, bytes: None, written: true, reads: Reads::default() }
+    }
+
+    /// One that is in memory only.
+    pub fn unwritten(info: ChunkInfo, table: Table, bytes: Bytes) -> Slot {
+        Slot { table: Some(Arc::new(table)), bytes: Some(bytes), written: false, ..Slot::cold(info) }
+    }
+
     /// Offset in the chunk and length of what holds a record, padding included, if the table is known.
     pub fn extent(&self, seq: Seq) -> Option<(usize, usize)> {
         let end = self.info.region as usize - Table::tail_len(self.info.records);
@@ -173,19 +186,20 @@ impl Directory {
     }
 
     /// Drops bytes of the oldest written chunks until at most `budget` bytes are resident, and hands them over with their chunk's first
-    /// record.
-    pub fn evict(&mut self, budget: usize, mut dropped: impl FnMut(Seq, Bytes)) {
+    /// record. Gives the bytes that stay.
+    pub fn evict(&mut self, budget: usize, mut dropped: impl FnMut(Seq, Bytes)) -> usize {
         let mut resident: usize =
             self.slots.iter().filter_map(|slot| slot.bytes.as_ref()).map(Bytes::len).sum();
         for slot in self.slots.iter_mut().filter(|slot| slot.written) {
             if resident <= budget {
-                return;
+                break;
             }
             if let Some(bytes) = slot.bytes.take() {
                 resident -= bytes.len();
                 dropped(slot.info.first_seq, bytes);
             }
         }
+        resident
     }
 }
 
@@ -225,7 +239,7 @@ mod tests {
 
     #[test]
     fn a_chunk_takes_the_place_of_its_sources() {
-        let slot = |first, last| Slot { info: info(first, last), table: None, bytes: None, written: true };
+        let slot = |first, last| Slot::cold(info(first, last));
         let mut directory = Directory::default();
         [(1, 10), (11, 20), (21, 30), (31, 40)]
             .iter()
@@ -246,7 +260,7 @@ mod tests {
         let mut directory = Directory::default();
         for (first, last) in [(1, 10), (11, 20), (31, 40)] {
             let bytes = Some(Bytes::from(vec![0; 100]));
-            directory.push(Slot { info: info(first, last), table: None, bytes, written: first != 31 });
+            directory.push(Slot { bytes, written: first != 31, ..Slot::cold(info(first, last)) });
         }
         let seq = |n| directory.of_seq(Seq(n)).map(|slot| slot.info.first_seq.0);
         assert_eq!(

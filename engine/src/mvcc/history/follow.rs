@@ -25,7 +25,7 @@ pub enum News {
     Finished(Slot),
     /// The bytes of the chunk that begins with this record left memory.
     Evicted(Seq),
-    /// Reclaim put a chunk, or nothing, in the place of others.
+    /// Reclaim put a chunk, or nothing, in the place of others; or one is back in memory, in its own place.
     Moved {
         /// First record of the first of them.
         first: Seq,
@@ -65,6 +65,11 @@ impl History {
         if let Some(told) = &mut self.told {
             told.news.push(news());
         }
+    }
+
+    /// Whether chunks came or went since [`History::take_news`].
+    pub fn has_news(&self) -> bool {
+        self.told.as_ref().is_some_and(|told| !told.news.is_empty())
     }
 
     /// What changed since the last call. Not inside a transaction.

@@ -4,7 +4,7 @@
 //! index knows the newest. Range answers, watch events and HashKV copy the stored bytes out unchanged.
 //!
 //! Records gather in an [active chunk](chunk::Active) of 256 KiB; full chunks go to files of 64 MiB
-//! and stay resident until the memory budget evicts them. No answer waits for these writes: what a crash loses is in
+//! and stay [resident] while they are new or read. No answer waits for these writes: what a crash loses is in
 //! the log, and replay appends it again at the same place. Only a checkpoint makes the history stable, and the
 //! checkpoint's meta page is what says how far it reaches ([`Mark`]).
 //!
@@ -31,6 +31,12 @@ pub mod directory;
 
 // Getting chunks into the files.
 pub mod flush;
+
+// Which chunks are in memory.
+pub mod resident;
+
+// Buffers for the next ones.
+pub mod spare;
 
 // Records that are on disk only.
 pub mod cold;
@@ -59,7 +65,9 @@ use follow::News;
 use jump::Jumps;
 use moving::{Loaded, Moves};
 use record::{Change, NewRecord, Record};
+use resident::Residence;
 use shelf::Shelf;
+use spare::Spare;
 
 pub use moving::{Seen, Source};
 pub use records::Records;
@@ -77,12 +85,9 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Config {
-        Config { segment_bytes: 64 << 20, chunk_bytes: chunk::REGION, resident_bytes: 256 << 20 }
+        Config { segment_bytes: 64 << 20, chunk_bytes: chunk::REGION, resident_bytes: 2 << 30 }
     }
 }
-
-/// Buffers of evicted chunks kept for reuse: fresh memory faults on first touch, recycled memory does not.
-const SPARE_BUFFERS_MAX: usize = 8;
 
 /// Bytes read with a cold record, if the chunk has as many and they come from a disk: it reads no less in the same time,
 /// and what was written together is often read together.
@@ -123,7 +128,8 @@ pub struct History {
     open: bool,
     jumps: Jumps,
     flush: Flush,
-    spare: Vec<Vec<u8>>,
+    residence: Residence,
+    spare: Spare,
     shelf: Shelf,
     /// Number of the next new file.
     next_segment: u64,
@@ -150,7 +156,8 @@ impl History {
             open: false,
             jumps: Jumps::default(),
             flush: Flush::default(),
-            spare: Vec::new(),
+            residence: Residence::default(),
+            spare: Spare::new(config.chunk_bytes),
             shelf: Shelf::default(),
             next_segment: 1,
             moves: Moves::default(),
@@ -184,7 +191,7 @@ impl History {
         history.shelf = Shelf::opened(let_go);
         for info in rows {
             history.list(info);
-            history.records.finished.push(Slot { info, table: None, bytes: None, written: true });
+            history.records.finished.push(Slot::cold(info));
         }
         if mark.written > 0 {
             let file = FileName::History(mark.segment);
@@ -265,8 +272,7 @@ impl History {
             self.finish_active();
         }
         if self.records.active.is_none() {
-            let active =
-                Active::new(self.spare.pop().unwrap_or_default(), seq, main, len, self.config.chunk_bytes);
+            let active = Active::new(self.spare.take(), seq, main, len, self.config.chunk_bytes);
             self.place(active.region() as u64);
             self.records.active = Some(active);
         }
@@ -305,7 +311,7 @@ impl History {
         };
         let at = self.offset + self.submitted as u64;
         self.flush.write(self.segment, at, bytes.slice(self.submitted..), Some(first_seq));
-        let slot = Slot { info, table: Some(Arc::new(table)), bytes: Some(bytes), written: false };
+        let slot = Slot::unwritten(info, table, bytes);
         self.tell(|| News::Finished(slot.clone()));
         self.records.finished.push(slot);
         self.new_rows.push(first_seq);
@@ -370,6 +376,9 @@ impl History {
             Cold::Page(_) | Cold::Damaged(_) => unreachable!("{cold:?} is not the history's"),
         };
         self.records.cold.want(wanted);
+        if let Wanted::Record(seq) = wanted {
+            self.ask_back(seq);
+        }
         wanted
     }
 
@@ -499,17 +508,9 @@ impl History {
         }
     }
 
-    fn evict(&mut self) {
-        let History { records, spare, told, config, .. } = self;
-        let ordinary = config.chunk_bytes;
-        records.finished.evict(config.resident_bytes, |first, bytes| {
-            if let Some(told) = told {
-                told.news.push(News::Evicted(first));
-            }
-            if bytes.len() == ordinary && spare.len() < SPARE_BUFFERS_MAX && bytes.is_unique() {
-                spare.push(Vec::from(bytes));
-            }
-        });
+    /// Buffers for the next chunks.
+    pub fn spare_mut(&mut self) -> &mut Spare {
+        &mut self.spare
     }
 
     /// Bytes of all chunks, finished or not.

@@ -263,6 +263,7 @@ impl History {
             assert!(old.written, "{:?} was moved before it was written", old.info);
             self.finished_bytes -= u64::from(old.info.region);
             self.moves.dead_bytes -= old.info.dead_bytes();
+            old.bytes.into_iter().for_each(|bytes| self.spare.recycle(bytes));
             self.shelf.remove(&old.info);
             if self.segment != old.info.segment
                 && self.moves.place.is_none_or(|(segment, _)| segment != old.info.segment)
@@ -304,12 +305,7 @@ impl History {
             self.records.last_seq
         );
         self.flush.write(self.segment, self.offset, bytes.clone(), Some(info.first_seq));
-        self.records.finished.push(Slot {
-            info,
-            table: Some(Arc::new(table)),
-            bytes: Some(bytes),
-            written: false,
-        });
+        self.records.finished.push(Slot::unwritten(info, table, bytes));
         self.list(info);
         self.offset += region;
         (self.records.last_seq, self.records.last_main) = (last_seq, last_main);
@@ -349,7 +345,7 @@ impl History {
         };
         self.flush.write(segment, offset, bytes.clone(), Some(info.first_seq));
         self.list(info);
-        Slot { info, table: Some(Arc::new(table)), bytes: Some(bytes), written: false }
+        Slot::unwritten(info, table, bytes)
     }
 
     /// Files that the next checkpoint lets go.

@@ -45,12 +45,13 @@ impl Records {
             return Ok(active.table().find(seq).map(|row| active.record(row)));
         }
         let Some(slot) = self.finished.of_seq(seq) else { return Ok(None) };
+        slot.reads.count();
         let row = slot.table.as_ref().map(|table| table.find(seq));
-        match (row, &slot.bytes, self.cold.record(seq)) {
+        match (row, &slot.bytes) {
             // Even if it is in memory still.
-            (Some(None), _, _) => Ok(None),
-            (Some(Some(row)), Some(bytes), _) => Ok(Some(Record::trusted(&bytes[row.offset as usize..]))),
-            (_, _, Some(bytes)) => Ok(Some(Record::trusted(bytes))),
+            (Some(None), _) => Ok(None),
+            (Some(Some(row)), Some(bytes)) => Ok(Some(Record::trusted(&bytes[row.offset as usize..]))),
+            _ if let Some(bytes) = self.cold.record(seq) => Ok(Some(Record::trusted(bytes))),
             _ => {
                 // Whoever reads in order may have brought in the whole chunk.
                 let (table, bytes) = self.cold.chunk(&slot.info).ok_or(Cold::Record(seq))?;

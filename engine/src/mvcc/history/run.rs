@@ -78,7 +78,10 @@ impl History {
                 other => return Err(damaged(format!("the record at {} there is {other:?}", row.offset))),
             }
         }
-        self.records.cold.keep_chunk(info, Arc::new(table), data);
+        let table = Arc::new(table);
+        if !self.take_back(first, &table, &data) {
+            self.records.cold.keep_chunk(info, table, data);
+        }
         Ok(())
     }
 }

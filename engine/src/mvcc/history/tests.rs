@@ -239,3 +239,30 @@ fn whoever_follows_from_a_checkpoint_on_is_told_what_fits() {
         }
     }
 }
+
+#[test]
+fn chunks_that_nobody_reads_leave_memory_and_come_back_when_somebody_does() {
+    let (mut history, mut files) =
+        (History::new(Config { resident_bytes: 4 << 20, ..SMALL }), Files::default());
+    let seqs = write_versions(&mut history, 2_000, 600);
+    drive(&mut history, &mut files);
+    history.begin_news();
+    history.take_news();
+    let mut follower = history.records().copy();
+    let resident = |records: &Records| records.finished.iter().filter(|slot| slot.bytes.is_some()).count();
+    assert!(resident(history.records()) > 8);
+    for _ in 0..100 {
+        history.sweep();
+        history.take_news().into_iter().for_each(|news| follower.hear(news));
+        assert!(follower.record(seqs[1_000]).is_ok(), "another core reads it");
+    }
+    assert_eq!([resident(history.records()), resident(&follower)], [1, 1]);
+
+    for &seq in &seqs[..150] {
+        warm(&mut history, &mut files, |history| history.records().record(seq).map(drop));
+    }
+    history.take_news().into_iter().for_each(|news| follower.hear(news));
+    assert_eq!([resident(history.records()), resident(&follower)], [2, 2]);
+    assert_eq!(follower.record(seqs[0]).unwrap().unwrap().seq(), seqs[0]);
+    check_versions(&mut history, &mut files, &seqs, 7);
+}
