@@ -208,7 +208,7 @@ fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Result<Prepared,
     let (root, log_dir) = (dir.path().to_owned(), dir.log_dir().to_owned());
     let disks = Disks::new(root, log_dir, recorder.clone(), config.stall_reads)
         .map_err(|error| refuse(error.to_string()))?;
-    let mut settings = replica_settings(config, dir.identity(), driver.wal_mode(config));
+    let mut settings = replica_settings(config, dir.identity(), driver.wal(config));
     settings.has_served = initialized;
     let mut goes_alone = config.force_new_cluster && initialized;
     if goes_alone && is_again() {
@@ -344,7 +344,7 @@ fn go_on_alone(
     Ok(Ok(()))
 }
 
-fn replica_settings(config: &Config, identity: &Identity, mode: wal::Mode) -> replica::Config {
+fn replica_settings(config: &Config, identity: &Identity, wal: wal::Config) -> replica::Config {
     let &Identity { cluster_id, member_id, ref founders } = identity;
     let mut settings = replica::Config::new(cluster_id, member_id, u64::from_le_bytes(random()));
     settings.founders = founders.clone();
@@ -367,8 +367,7 @@ fn replica_settings(config: &Config, identity: &Identity, mode: wal::Mode) -> re
         let share = usize::try_from(bytes / HISTORY_PART).unwrap_or(usize::MAX);
         settings.history.resident_bytes = settings.history.resident_bytes.min(share);
     }
-    settings.wal = wal::Config::for_entries(settings.request_bytes_max.saturating_add(512 << 10));
-    settings.wal.mode = mode;
+    settings.wal = wal.for_entries(settings.request_bytes_max.saturating_add(512 << 10));
     settings
 }
 

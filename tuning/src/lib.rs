@@ -15,6 +15,9 @@ pub mod probe;
 // From answers to settings.
 pub mod profile;
 
+// Those of them that depend on the kind of disk.
+pub mod shape;
+
 // What costs latency here.
 pub mod check;
 

@@ -12,12 +12,7 @@ use crate::Obstacle;
 use crate::probe::cpus::{self, DiskInterrupt};
 use crate::probe::flush::{self, FlushTimes};
 use crate::probe::{direct, limits, ring};
-
-/// `O_DSYNC` writes in flight: 2.9k, 28k, 325k records/s for 1, 10, 100 clients at 4, and less at 1 and at 8.
-const DSYNC_DEPTH: usize = 4;
-
-/// `fdatasync` covers writes that completed before it, so a second one in flight gains nothing.
-const FDATASYNC_DEPTH: usize = 1;
+use crate::shape::{LogShape, log_shape};
 
 /// `O_DSYNC` may be slower by this factor and still wins, because several run at once.
 const DSYNC_SLOWER_MAX: f64 = 1.5;
@@ -38,8 +33,8 @@ const IO_MEMORY_BYTES: u64 = 1024 * 1024;
 pub const IO_MEMORY_BYTES_MIN: u64 = 512 * 1024;
 const LOCKED_PER_IO_MEMORY: u64 = 3;
 
-/// How long the disk is timed: a fifth of what a first start may take, and some 60 samples of each kind on an NVMe disk.
-const FLUSH_BUDGET: Duration = Duration::from_millis(20);
+/// How long the disk is timed: every start waits for it. Some 25 samples of each kind on an NVMe disk.
+const FLUSH_BUDGET: Duration = Duration::from_millis(8);
 
 /// What was found.
 #[derive(Clone, Debug)]
@@ -60,10 +55,12 @@ pub struct Host {
     pub disk_interrupt: Option<DiskInterrupt>,
     /// How long durable writes take; `None` when they were not or could not be timed.
     pub flush: Option<FlushTimes>,
+    /// Size of the log's file system, if it says.
+    pub disk_bytes: Option<u64>,
 }
 
 impl Host {
-    /// Asks everything, about `log_dir` (which must exist) where it is about a disk. Blocks for about 20 ms.
+    /// Asks everything, about `log_dir` (which must exist) where it is about a disk. Blocks for about 10 ms.
     pub fn probe(log_dir: &Path) -> Host {
         let direct_unit = direct::unit(log_dir);
         Host {
@@ -74,6 +71,9 @@ impl Host {
             parallelism: std::thread::available_parallelism().map_or(1, Into::into),
             disk_interrupt: cpus::disk_interrupt(log_dir),
             flush: direct_unit.is_ok().then(|| flush::measure(log_dir, FLUSH_BUDGET).ok()).flatten(),
+            disk_bytes: rustix::fs::statvfs(log_dir)
+                .ok()
+                .map(|found| found.f_blocks.saturating_mul(found.f_frsize)),
             direct_unit,
         }
     }
@@ -115,16 +115,6 @@ pub enum LogMode {
     Fdatasync,
 }
 
-impl LogMode {
-    /// Writes that may be in flight.
-    pub fn depth(self) -> usize {
-        match self {
-            LogMode::Dsync => DSYNC_DEPTH,
-            LogMode::Fdatasync => FDATASYNC_DEPTH,
-        }
-    }
-}
-
 impl fmt::Display for LogMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -163,6 +153,8 @@ pub struct Profile {
     pub state_cpu: Choice<Option<usize>>,
     /// How the log becomes durable.
     pub log_mode: Choice<LogMode>,
+    /// Its sizes.
+    pub log_shape: Choice<LogShape>,
     /// Whether the log bypasses the page cache.
     pub direct_io: Choice<bool>,
     /// Entries of each executor's ring.
@@ -180,6 +172,7 @@ pub fn decide(host: &Host, wish: Option<Driver>) -> Result<Profile, Obstacle> {
     Ok(Profile {
         state_cpu: state_cpu(&host.cpus, host.disk_interrupt),
         log_mode: log_mode(driver.value, host.flush),
+        log_shape: log_shape(host.flush, host.disk_bytes),
         direct_io: match &host.direct_unit {
             Ok(unit) => Choice::new(true, format!("it works in units of {unit} bytes")),
             Err(obstacle) => Choice::new(false, obstacle.0.clone()),
@@ -266,6 +259,7 @@ mod tests {
             parallelism: 2,
             disk_interrupt: Some(DiskInterrupt { cpu: 1, queues: 1 }),
             flush: None,
+            disk_bytes: None,
         }
     }
 
@@ -322,7 +316,6 @@ mod tests {
             assert_eq!(choice.value, mode);
             assert!(choice.reason.contains("median of 9"), "{}", choice.reason);
         }
-        assert_eq!((LogMode::Dsync.depth(), LogMode::Fdatasync.depth()), (4, 1));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use engine::disk::record::Recorder;
 use engine::disk::thread::{self, LogThread};
 use engine::wal;
 use tuning::profile::{self, Driver, Profile};
+use tuning::shape::LogShape;
 
 use super::refuse;
 use crate::config::{Config, LogMode};
@@ -18,9 +19,6 @@ use crate::disks::LogFiles;
 use crate::flags::Failure;
 use crate::logging::Logger;
 use crate::runtime::Runtime;
-
-/// Blocks in flight.
-const DEPTH: usize = 4;
 
 /// Each of them reads the index by itself, and so many readers there may be.
 const EXECUTORS_MAX: usize = 32;
@@ -69,17 +67,33 @@ impl Choice {
             Driver::Ring => Runtime::Ring,
             Driver::Portable => Runtime::Portable,
         };
+        log.info(
+            "tuned for this host",
+            &[
+                ("driver", &profile.driver.value.to_string()),
+                ("executors", &(profile.executors.value as u64)),
+                ("profile", &profile.log_shape.reason),
+                ("disk", &profile.log_mode.reason),
+            ],
+        );
         Ok(Choice { runtime, profile, log_mode })
     }
 
+    /// Sizes and mode of the log, before requests have their say.
+    pub(super) fn wal(&self, config: &Config) -> wal::Config {
+        let LogShape { depth, block_bytes, segment_bytes } = self.profile.log_shape.value;
+        let mode = self.wal_mode(config, depth);
+        wal::Config { mode, block_bytes_max: block_bytes, segment_bytes, ..wal::Config::default() }
+    }
+
     /// How the log is told that a block is durable.
-    pub(super) fn wal_mode(&self, config: &Config) -> wal::Mode {
+    fn wal_mode(&self, config: &Config, depth: usize) -> wal::Mode {
         match (self.runtime, self.log_mode) {
-            _ if config.unsafe_no_fsync => wal::Mode::NoFsync { depth: DEPTH },
+            _ if config.unsafe_no_fsync => wal::Mode::NoFsync { depth },
             // The thread syncs before it reports a write, in either of its ways.
-            (Runtime::Portable, _) => wal::Mode::Dsync { depth: DEPTH },
+            (Runtime::Portable, _) => wal::Mode::Dsync { depth },
             (Runtime::Ring, LogMode::Fdatasync) => wal::Mode::Fdatasync,
-            (Runtime::Ring, LogMode::Auto | LogMode::Dsync) => wal::Mode::Dsync { depth: DEPTH },
+            (Runtime::Ring, LogMode::Auto | LogMode::Dsync) => wal::Mode::Dsync { depth },
         }
     }
 

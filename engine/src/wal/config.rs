@@ -58,9 +58,9 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The default sizes, grown where entries of up to `entry_bytes_max` need it: [`ENTRY_BYTES_MAX`], or less.
-    pub fn for_entries(entry_bytes_max: usize) -> Config {
-        let mut config = Config { entry_bytes_max, ..Config::default() };
+    /// These sizes, grown where entries of up to `entry_bytes_max` need it: [`ENTRY_BYTES_MAX`], or less.
+    pub fn for_entries(self, entry_bytes_max: usize) -> Config {
+        let mut config = Config { entry_bytes_max, ..self };
         let shortest = config.shortest_segment();
         let at_least = |bytes: u64| bytes.min(SEGMENT_BYTES_MAX).max(shortest);
         config.segment_bytes_first = config.segment_bytes_first.max(at_least(2 * shortest));
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn every_length_of_entries_has_segments() {
         for len in [0, 2 << 20, 256 << 20, 512 << 20, ENTRY_BYTES_MAX] {
-            Config::for_entries(len).check();
+            Config::default().for_entries(len).check();
         }
     }
 }

@@ -56,7 +56,7 @@ fn a_refused_start_removes_no_history() {
 fn a_full_disk_opens_with_the_room_of_the_reserve() {
     let (mut config, mut disk, now) = served();
     // Entries may be longer than before, so that no segment that was made ready is long enough.
-    config.wal = wal::Config { segment_bytes_first: 12 << 20, ..wal::Config::for_entries(8 << 20) };
+    config.wal = wal::Config { segment_bytes_first: 12 << 20, ..wal::Config::default().for_entries(8 << 20) };
     disk.put(FileName::Reserve, vec![0; 16 << 20]);
     let mut used = 0;
     for (file, len) in disk.list().unwrap() {
