@@ -9,6 +9,9 @@
 //! Two more ends come from the cluster: this member was removed from it, or it has received the whole state of another
 //! one. That is installed by a start, so the process becomes a new one in its own place.
 
+// What is cheap before the second thread.
+mod early;
+
 // Ports.
 mod listen;
 
@@ -70,6 +73,7 @@ use crate::url::Url;
 use crate::{datadir, version};
 use again::{is_again, start_over};
 use driver::Choice;
+use early::prepare_process;
 use listen::{Bound, bind};
 
 /// How long clients may take to finish their calls after a signal.
@@ -93,6 +97,7 @@ const SIGNAL_POLL: Duration = Duration::from_millis(50);
 
 /// Runs a server until it ends. Does not return after a signal: the process dies of it.
 pub fn run(config: Config) -> ExitCode {
+    prepare_process();
     let log = match config.open_log() {
         Ok(log) => log,
         Err(failure) => {
@@ -169,7 +174,6 @@ fn start(config: &Config, log: &Logger) -> Result<End, Failure> {
 }
 
 fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Result<Prepared, Failure> {
-    tuning::probe::limits::raise_open_files();
     tuning::probe::limits::check_open_files(open_files()).map_err(|o| refuse(o.0))?;
     let inspection = datadir::inspect(&config.data_dir, config.wal_dir.as_deref());
     let inspection = inspection.map_err(|error| refuse(error.to_string()))?;
