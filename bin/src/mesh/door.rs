@@ -17,7 +17,7 @@ use net::peer::{self, Answer, Hello, Lane, Malformed, Refusal, decode_hello};
 
 use crate::complaints::UNREADABLE_MESSAGE;
 use crate::node::Node;
-use crate::runtime::Stream;
+use crate::runtime::{Stream, run_everywhere};
 use crate::version;
 
 /// Memory for what arrives is taken in pieces of this size; entries of the log refer to it for as long as they are kept.
@@ -94,6 +94,10 @@ pub(crate) async fn hear(
     stream.send(&answer.encode()).await?;
     if matches!(answer, Answer::Refused { .. }) {
         return Ok(());
+    }
+    if remote.is_none_or(|remote| remote.ip().is_loopback()) {
+        // Members of one host have all chosen the same processor, the one that hears from the disk.
+        run_everywhere();
     }
     let callers = &node.mesh.callers;
     let number = callers.on_call(hello.from, hello.lane);
