@@ -30,6 +30,7 @@ use crate::complaints::{TOO_MANY_CONNECTIONS, UNKNOWN_PROTOCOL};
 use crate::guests::Guest;
 use crate::http;
 use crate::lobby::{Core, Cores};
+use crate::probation;
 use crate::runtime::{Listener, Stream};
 use crate::tls::Door;
 use crate::wake::Wake;
@@ -297,6 +298,7 @@ impl Conn {
     async fn run<C: Core>(&self, core: &Rc<C>, mut rest: Vec<u8>) -> io::Result<()> {
         let mut taken = self.handle(core, &mut rest, 0)?;
         let mut in_a_row = 0;
+        let mut slow_until = self.remote.and_then(|remote| core.probation.borrow().until(remote.ip()));
         loop {
             if !taken {
                 // Too much output waits; what was read stays until some of it has gone.
@@ -311,24 +313,30 @@ impl Conn {
                 core.runtime.yield_to_io().await;
                 in_a_row = 0;
             }
-            let (len, waited) = self.receive(core, &rest).await?;
+            slow_until = slow_until.filter(|until| Instant::now() < *until);
+            let len_max = if slow_until.is_some() { probation::PIECE_LEN } else { usize::MAX };
+            let (len, waited) = self.receive(core, &rest, len_max).await?;
             if len == 0 {
                 return Ok(());
             }
             in_a_row = if waited { 0 } else { in_a_row + 1 } + len / RECEIVE_LEN;
             taken = self.handle(core, &mut rest, len)?;
+            if len == len_max {
+                core.runtime.sleep(probation::PAUSE).await;
+            }
         }
     }
 
     /// Receives behind a copy of `rest` in the shared buffer; true if there was nothing at first. No other task runs between its
     /// end and the handling.
-    async fn receive<C: Core>(&self, core: &Rc<C>, rest: &[u8]) -> io::Result<(usize, bool)> {
+    async fn receive<C: Core>(&self, core: &Rc<C>, rest: &[u8], len_max: usize) -> io::Result<(usize, bool)> {
         let mut waited = false;
         let received = poll_fn(|context| {
             let mut buffer = core.read_buffer.borrow_mut();
             buffer[..rest.len()].copy_from_slice(rest);
+            let end = buffer.len().min(rest.len().saturating_add(len_max));
             let received =
-                Pin::new(&mut *self.stream.borrow_mut()).poll_read(context, &mut buffer[rest.len()..]);
+                Pin::new(&mut *self.stream.borrow_mut()).poll_read(context, &mut buffer[rest.len()..end]);
             waited |= received.is_pending();
             received
         });
@@ -362,6 +370,9 @@ impl Conn {
             Err(fatal) => core.end_with(&fatal),
             Ok(Err(error)) => {
                 core.complain(error.text, self.remote);
+                if let Some(remote) = self.remote {
+                    core.probation.borrow_mut().on_offence(now, remote.ip());
+                }
                 // The client is told why, if its socket takes it now.
                 let _ = self.send(core, &mut Context::from_waker(Waker::noop()), &mut cores, 0);
                 Err(io::Error::other(error.to_string()))

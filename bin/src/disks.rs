@@ -3,6 +3,8 @@
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use engine::disk::dma::DmaLog;
@@ -100,6 +102,21 @@ impl Disks {
     }
 }
 
+/// To be called between the operations of long work: leaves the disk to the log for about as long as the work has had it, unless
+/// that `hurries`. By time, for a checkpoint may be a hundred long writes or a hundred thousand short ones.
+pub(crate) fn half_of_the_time(hurries: &AtomicBool) -> impl FnMut() {
+    /// A shorter one is not worth a pause; a longer one was the disk's own stall.
+    const STINT: (Duration, Duration) = (Duration::from_micros(250), Duration::from_millis(10));
+    let mut begun = Instant::now();
+    move || {
+        let stint = begun.elapsed();
+        if stint >= STINT.0 && !hurries.load(Ordering::Relaxed) {
+            thread::sleep(stint.min(STINT.1));
+            begun = Instant::now();
+        }
+    }
+}
+
 /// A disk that adds up how long its syncs take.
 pub(crate) struct Timed {
     disk: Box<dyn Disk>,
@@ -132,8 +149,6 @@ impl Disk for Timed {
 
 #[cfg(test)]
 mod tests {
-    use std::thread;
-
     use engine::disk::Output;
 
     use super::*;

@@ -54,6 +54,9 @@ pub mod tls;
 // What cores have for their clients.
 pub mod lobby;
 
+// When long reads stand back for writes.
+mod precedence;
+
 // The state core's loop.
 pub mod node;
 
@@ -62,6 +65,9 @@ mod branch;
 
 // Lines about clients that a limit turned away.
 mod complaints;
+
+// Who has just abused a connection.
+mod probation;
 
 // Lines about requests that took long.
 mod slow;

@@ -26,6 +26,8 @@ use crate::conn::{Caller, Conn};
 use crate::guests::Guests;
 use crate::logging::Logger;
 use crate::metrics::Metrics;
+use crate::precedence::Slice;
+use crate::probation::Probation;
 use crate::runtime::{CONVERSIONS_MAX, Runtime, Workers};
 use crate::slow::Slowness;
 use crate::wake::Wake;
@@ -40,6 +42,9 @@ const SENT_PER_MICRO: usize = 512;
 /// The least and the most that a connection sends of one at a time. Less is not worth a call of the kernel, more is never in its
 /// output.
 const SHARE: RangeInclusive<usize> = 64 << 10..=256 << 10;
+
+/// While long answers stand back: enough for an event or two.
+const SHARE_GIVING_WAY: usize = 8 << 10;
 
 /// One receive takes at most this.
 const READ_BUFFER: usize = 256 << 10;
@@ -74,6 +79,7 @@ pub struct Lobby<M> {
     /// What converts the long ones, and long answers.
     pub(crate) conversions: Workers,
     complaints: RefCell<Complaints>,
+    pub(crate) probation: RefCell<Probation>,
     pub(crate) slowness: Slowness,
     /// Turns so far, and when the last one began.
     pub(crate) turns: Cell<u64>,
@@ -84,6 +90,8 @@ pub struct Lobby<M> {
     talk: Cell<Duration>,
     /// Blocks of the log on their way to the disk.
     pub(crate) blocks_under_way: Cell<usize>,
+    /// What long reads get of this turn.
+    pub(crate) slice: Cell<Slice>,
 }
 
 /// The pure cores and who is connected.
@@ -132,12 +140,14 @@ impl<M: Host> Lobby<M> {
             gateway_len_max,
             conversions: Workers::new(CONVERSIONS_MAX),
             complaints: RefCell::default(),
+            probation: RefCell::default(),
             slowness: Slowness::default(),
             turns: Cell::default(),
             last_turn: Cell::new(Instant::now()),
             share: Cell::new(*SHARE.start()),
             talk: Cell::default(),
             blocks_under_way: Cell::default(),
+            slice: Cell::default(),
         }
     }
 
@@ -320,7 +330,11 @@ pub(crate) fn flush<C: Core>(core: &Rc<C>, now: Instant, cores: &mut Cores<C::Me
         (now.saturating_duration_since(core.last_turn.replace(now)) / 3).clamp(*TALK.start(), *TALK.end());
     let speakers = dirty.len() + cores.talkers.len();
     let share = talk.as_micros() as usize * SENT_PER_MICRO / speakers.max(1);
-    let share = share.clamp(*SHARE.start(), *SHARE.end());
+    let (share, talk) = match core.slice.get() {
+        Slice::Whole => (share.clamp(*SHARE.start(), *SHARE.end()), talk),
+        Slice::Brief => (*SHARE.start() / 2, *TALK.start() / 2),
+        Slice::None => (SHARE_GIVING_WAY, *TALK.start() / 2),
+    };
     let until = Instant::now() + talk;
     let mut left = talk;
     // Long answers that begin, and those whose clients have just made room, need not stand in line as long as there is time.

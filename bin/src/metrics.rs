@@ -213,6 +213,7 @@ metrics! {
     wal_write_bytes: Gauge, "etcd_disk_wal_write_bytes_total", "Bytes written to the log.";
     backend_commit: Histogram(DISK), "etcd_disk_backend_commit_duration_seconds",
         "Time of the syncs that make a checkpoint durable.";
+    checkpoints: Gauge, "kontiki_checkpoint_inflight", "1 while a checkpoint of the index is being written.";
     disk_full: Gauge, "kontiki_disk_full", "1 while this member waits for room on its disk.";
     backend_snapshot: Histogram(SNAPSHOT), "etcd_disk_backend_snapshot_duration_seconds",
         "Time to send a snapshot to a client.";

@@ -12,6 +12,8 @@ use std::io;
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,6 +22,8 @@ use engine::disk::peek::{self, Peeked, Peeks};
 use engine::disk::{Durability, FileName, Op, Outcome, Output, Owner, Token};
 use engine::error::ApiError;
 use engine::map::MapError;
+use engine::mvcc::history::spare::Fresh;
+use engine::replica::peer::Message;
 use engine::replica::{CheckpointJob, Fatal, Replica, Work};
 use engine::types::Revision;
 use net::front::{Front, PasswordWork, Recipe, Wanted};
@@ -30,18 +34,20 @@ use net::http::pace::Pace;
 use net::http::serve::{self, Step};
 use net::http::sniff::Protocol;
 use net::recipes;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::branch::Branches;
 use crate::conn::Caller;
-use crate::disks::{Disks, LogFiles, Timed};
+use crate::disks::{Disks, LogFiles, Timed, half_of_the_time};
 use crate::guests::Paced;
 use crate::http::{Checks, connect};
 use crate::lobby::{self, Core, Cores, Lobby};
 use crate::logging::Logger;
+use crate::mesh::piggyback::Piggyback;
 use crate::mesh::{self, Mesh};
 use crate::metrics::Metrics;
 use crate::news::News;
+use crate::precedence::{Precedence, Slice};
 use crate::pulse::Beat;
 use crate::runtime::{COLD_READS_MAX, PASSWORDS_MAX, Runtime, half_of_processors};
 use crate::server::{clock, random};
@@ -50,17 +56,20 @@ use crate::wake::{Wake, yield_once};
 /// Time is looked at least this often, so a deadline that is set meanwhile is at most this late.
 pub(crate) const TICK_MAX: Duration = Duration::from_millis(50);
 
+/// The same while nothing happens: waking up is all that an idle server costs.
+const TICK_IDLE: Duration = Duration::from_millis(100);
+
 /// And at most this often.
 pub(crate) const TICK_MIN: Duration = Duration::from_millis(2);
-
-/// Checkpoint operations are this far apart, so that the log's writes find the disk free in between.
-const CHECKPOINT_PAUSE: Duration = Duration::from_micros(500);
 
 /// Bytes that cold reads of one turn may take out of the page cache: a millisecond of copying,
 const PEEKED_BYTES_MAX: usize = 2 << 20;
 
 /// where a short read counts as much as this many.
 const PEEKED_BYTES_MIN: usize = 4 << 10;
+
+/// A longer read, such as that of a whole chunk, is worth the way to a thread.
+const PEEK_LEN_MAX: usize = 64 << 10;
 
 /// Another member may take so long to lead when this one ends.
 const HAND_OVER_MAX: Duration = Duration::from_secs(1);
@@ -71,10 +80,13 @@ pub struct Node {
     log_files: LogFiles,
     disks: Disks,
     pub(crate) mesh: Mesh,
+    piggyback: RefCell<Piggyback>,
     /// Other cores that serve clients.
     pub(crate) branches: Branches,
     /// Cold reads that need not wait.
     peeks: RefCell<Peeks>,
+    /// Cold reads for which the last turn had no time; the history bounds them.
+    unpeeked: RefCell<Vec<Work>>,
     /// Background threads that cold reads may have.
     cold_reads: Semaphore,
     /// The same for passwords.
@@ -87,6 +99,11 @@ pub struct Node {
     /// A linearizable read was answered since the start.
     has_caught_up: Cell<bool>,
     news: RefCell<News>,
+    /// The clock has come round.
+    ticks: Notify,
+    /// The process ends, and no client needs the disk any more.
+    hurries: Arc<AtomicBool>,
+    precedence: RefCell<Precedence>,
 }
 
 /// What a node is made of.
@@ -183,6 +200,8 @@ impl Node {
             peeks: RefCell::new(Peeks::new(disks.root().to_owned())),
             disks,
             mesh,
+            piggyback: RefCell::default(),
+            unpeeked: RefCell::default(),
             branches: Branches::default(),
             cold_reads: Semaphore::new(COLD_READS_MAX),
             passwords: Semaphore::new(half_of_processors().min(PASSWORDS_MAX)),
@@ -191,6 +210,9 @@ impl Node {
             next_outside: Cell::new(0),
             has_caught_up: Cell::new(false),
             news: RefCell::new(news),
+            ticks: Notify::new(),
+            hurries: Arc::default(),
+            precedence: RefCell::new(Precedence::new(Instant::now())),
         })
     }
 
@@ -198,21 +220,15 @@ impl Node {
     pub async fn run_turns(self: Rc<Node>) {
         let mut more = false;
         loop {
-            if more {
-                self.yield_to_disk();
-                self.runtime.yield_to_io().await;
-            } else {
-                self.wake.wait().await;
-                // Whatever is ready now joins this turn's batch.
-                yield_once().await;
-            }
+            self.wait_for_turn(more).await;
             let now = Instant::now();
+            self.settle_precedence(now, more);
             more = match self.turn(now) {
                 Ok(more) => more,
                 Err(fatal) => self.end_with(&fatal),
             };
             self.settle_ended(now);
-            if self.cores.borrow().has_line() {
+            if self.cores.borrow().has_line() && self.slice.get() != Slice::None {
                 if self.blocks_under_way.get() > 0 {
                     // A write of the log that this turn began is with the disk before long answers take their time.
                     self.runtime.yield_to_io().await;
@@ -225,12 +241,51 @@ impl Node {
         }
     }
 
+    /// Until the next turn is due; the last one has `left_over` something, or not.
+    async fn wait_for_turn(&self, left_over: bool) {
+        let patience = if !left_over {
+            let piggyback = self.piggyback.borrow();
+            piggyback.is_holding().then(|| piggyback.patience(Instant::now()).unwrap_or_default())
+        } else if self.slice.get() == Slice::None && self.waits_for_writes() {
+            // Tasks that ring each other must not keep the write from the disk.
+            self.runtime.yield_to_io().await;
+            Some(self.precedence.borrow().left())
+        } else {
+            self.yield_to_disk();
+            return self.runtime.yield_to_io().await;
+        };
+        match patience {
+            Some(time) => _ = self.runtime.in_time(time, self.wake.wait()).await,
+            None => self.wake.wait().await,
+        }
+        // Whatever is ready now joins this turn's batch.
+        yield_once().await;
+    }
+
+    /// Decides whether long reads stand back in this turn: those that the last one `left_over`, and who comes after them.
+    fn settle_precedence(&self, now: Instant, left_over: bool) {
+        let cores = self.cores.borrow();
+        let has_long_reads =
+            left_over && (cores.has_line() || cores.front.has_slices() || !self.unpeeked.borrow().is_empty());
+        let writes = if has_long_reads { cores.replica.pending() } else { 0 };
+        self.slice.set(self.precedence.borrow_mut().slice(now, writes));
+    }
+
+    /// Whether writes are under way for which this core can do nothing now.
+    fn waits_for_writes(&self) -> bool {
+        let replica = &self.cores.borrow().replica;
+        replica.pending() > 0 && !replica.has_more()
+    }
+
     /// Looks at the time for as long as the process lives.
     pub async fn run_clock(self: Rc<Node>, beat: Beat) {
-        let mut replica_due = Instant::now();
+        let (mut replica_due, mut turns) = (Instant::now(), 0);
         loop {
-            let wait = self.next_timeout().unwrap_or(TICK_MAX);
-            self.runtime.sleep(wait.clamp(TICK_MIN, TICK_MAX)).await;
+            // One turn is the clock's own.
+            let is_idle = self.turns.get() <= std::mem::replace(&mut turns, self.turns.get()) + 1;
+            let wait = replica_due.saturating_duration_since(Instant::now());
+            let wait = self.next_timeout().map_or(wait, |other| other.min(wait));
+            self.runtime.sleep(wait.clamp(TICK_MIN, if is_idle { TICK_IDLE } else { TICK_MAX })).await;
             beat.beat();
             let now = Instant::now();
             if now >= replica_due {
@@ -240,7 +295,14 @@ impl Node {
             self.cores.borrow_mut().front.set_clock(clock());
             self.expire_connections(now);
             self.branches.look(now);
+            self.ticks.notify_waiters();
         }
+    }
+
+    /// Waits until the clock comes round. Whoever looks at something from time to time does so then: each timer of its own would
+    /// wake an idle server once more.
+    pub(crate) async fn tick(&self) {
+        self.ticks.notified().await;
     }
 
     /// True if there is more to do at once.
@@ -251,10 +313,17 @@ impl Node {
         if replica.wants_pin() {
             replica.pin(front.oldest_pin(now));
         }
+        let (published, pending) = (replica.published().index, replica.pending());
         replica.turn(now)?;
         // Before this member's own disk is asked: the others write at the same time.
-        self.post(replica);
-        front.run_slices(now, replica)?;
+        self.post(now, replica);
+        if let applied @ 1.. = replica.published().index - published {
+            let answered = pending.saturating_sub(replica.pending());
+            self.piggyback.borrow_mut().on_applied(now, answered as u64 == applied);
+        }
+        if self.slice.get() != Slice::None {
+            front.run_slices(now, replica)?;
+        }
         front.run_watches(now, replica)?;
         self.metrics.count_leases(replica.lessor_mut());
         if self.news.borrow_mut().follow(now, replica) {
@@ -275,43 +344,73 @@ impl Node {
         while let Some(recipe) = front.poll_recipe() {
             self.runtime.spawn_local(Rc::clone(self).follow(recipe));
         }
-        let mut peeked = 0;
-        while let Some(work) = replica.poll_work() {
+        let has_peeked = self.start_all(replica)?;
+        if let Some(fresh) = replica.spare_mut().poll_fresh() {
+            self.runtime.spawn_local(Rc::clone(self).touch(fresh));
+        }
+        while let Some(branch) = replica.poll_called() {
+            self.branches.ring(branch);
+        }
+        lobby::flush(self, now, &mut cores)?;
+        if self.piggyback.borrow().patience(now).is_none() {
+            self.post_held(&mut cores.replica);
+        }
+        // Connections that were given more may have found something cold.
+        let has_more = cores.replica.has_more() || cores.front.has_slices() || cores.has_output();
+        Ok(has_peeked || has_more)
+    }
+
+    /// Starts what the replica has to do, and does the cold reads that need not wait. True if they make another turn due.
+    fn start_all(self: &Rc<Node>, replica: &mut Replica) -> Result<bool, Fatal> {
+        let peeked_max = match self.slice.get() {
+            Slice::Whole => PEEKED_BYTES_MAX,
+            Slice::Brief => PEEKED_BYTES_MAX / 8,
+            Slice::None => 0,
+        };
+        let (mut peeked, mut put_off) = (0, self.unpeeked.take().into_iter());
+        while let Some(work) = put_off.next().or_else(|| replica.poll_work()) {
             match work {
-                Work::Disk(token, op)
-                    if peeked < PEEKED_BYTES_MAX
-                        && let Some(data) = self.peek(token, &op) =>
-                {
+                Work::Disk(Token { owner: Owner::History, .. }, Op::Read { .. }) if peeked >= peeked_max => {
+                    self.unpeeked.borrow_mut().push(work);
+                }
+                Work::Disk(token, op) if let Some(data) = self.peek(token, &op) => {
                     peeked += data.len().max(PEEKED_BYTES_MIN);
                     replica.on_disk(token, Ok(Output::Data(data)))?;
                 }
                 work => self.start(work),
             }
         }
-        while let Some(branch) = replica.poll_called() {
-            self.branches.ring(branch);
-        }
-        lobby::flush(self, now, &mut cores)?;
-        // Connections that were given more may have found something cold.
-        let has_more = cores.replica.has_more() || cores.front.has_slices() || cores.has_output();
-        Ok(peeked > 0 || has_more)
+        Ok(peeked > 0 || !self.unpeeked.borrow().is_empty())
     }
 
-    /// Sends what the replica has to say to others.
-    fn post(self: &Rc<Node>, replica: &mut Replica) {
+    /// Sends what the replica has to say to others; mere news of a commit not before clients have their answers.
+    fn post(self: &Rc<Node>, now: Instant, replica: &mut Replica) {
         self.mesh.follow(self, replica.roster(), replica.roster_changes());
-        let mut has_news = false;
+        let mut is_awaited = false;
         while let Some(message) = replica.poll_message() {
-            has_news = true;
-            if !self.mesh.post(&message) {
-                self.metrics.on_peer_failure(message.to());
-                if !message.is_urgent() {
-                    replica.on_unreachable(message.to());
-                }
+            if let Some(message) = self.piggyback.borrow_mut().offer(now, message) {
+                is_awaited = true;
+                self.post_one(&message, replica);
             }
         }
-        if has_news {
-            self.mesh.flush();
+        if is_awaited {
+            // A follower that is told the index of a read must know that it is committed.
+            self.post_held(replica);
+        }
+    }
+
+    /// Sends all that was posted or held.
+    fn post_held(&self, replica: &mut Replica) {
+        self.piggyback.borrow_mut().release().iter().for_each(|message| self.post_one(message, replica));
+        self.mesh.flush();
+    }
+
+    fn post_one(&self, message: &Message, replica: &mut Replica) {
+        if !self.mesh.post(message) {
+            self.metrics.on_peer_failure(message.to());
+            if !message.is_urgent() {
+                replica.on_unreachable(message.to());
+            }
         }
     }
 
@@ -401,7 +500,7 @@ impl Node {
     /// What a cold read asks for, if the page cache holds it.
     fn peek(self: &Rc<Node>, token: Token, op: &Op) -> Option<Bytes> {
         let Op::Read { file, offset, enough, .. } = *op else { return None };
-        if token.owner != Owner::History || !self.disks.stall().is_zero() {
+        if token.owner != Owner::History || enough > PEEK_LEN_MAX || !self.disks.stall().is_zero() {
             return None;
         }
         match self.peeks.borrow_mut().read(file, offset, enough) {
@@ -436,6 +535,11 @@ impl Node {
             Op::Read { .. } => self.in_background_cold(move || disks.get().run(op)).await,
             _ => self.runtime.spawn_blocking(move || disks.get().run(op)).await,
         }
+    }
+
+    async fn touch(self: Rc<Node>, fresh: Fresh) {
+        let touched = self.runtime.spawn_blocking(|| fresh.touch()).await;
+        self.cores.borrow_mut().replica.spare_mut().on_touched(touched);
     }
 
     /// Serves a call of the Lock or Election service.
@@ -499,14 +603,17 @@ impl Node {
 
     async fn run_checkpoint(&self, mut job: CheckpointJob) -> (CheckpointJob, Result<(), MapError>) {
         let disks = self.disks.clone();
+        let hurries = Arc::clone(&self.hurries);
+        self.metrics.checkpoints.set(1.0);
         let (job, outcome, syncs) = self
             .runtime
             .spawn_blocking(move || {
                 let mut disk = Timed::new(disks.get());
-                let outcome = job.run(&mut disk, || thread::sleep(CHECKPOINT_PAUSE));
+                let outcome = job.run(&mut disk, half_of_the_time(&hurries));
                 (job, outcome, disk.syncs)
             })
             .await;
+        self.metrics.checkpoints.set(0.0);
         if job.checkpoint.is_durable() {
             // The rest is pauses. Alerts for etcd's commits are about slow disks.
             self.metrics.backend_commit.observe_duration(syncs);
@@ -612,6 +719,7 @@ impl Node {
             self.runtime.sleep(Duration::from_millis(2)).await;
         }
         self.hand_over().await;
+        self.hurries.store(true, Ordering::Relaxed);
         self.cores.borrow_mut().replica.stop();
         while begun.elapsed() < all && !self.cores.borrow().replica.is_stopped() {
             self.ring();

@@ -92,9 +92,6 @@ const REMOVED_STAYS: Duration = Duration::from_secs(1);
 /// Looks for room on a full disk this often.
 const ROOM_POLL: Duration = Duration::from_secs(2);
 
-/// Looks for a signal this often.
-const SIGNAL_POLL: Duration = Duration::from_millis(50);
-
 /// Runs a server until it ends. Does not return after a signal: the process dies of it.
 pub fn run(config: Config) -> ExitCode {
     prepare_process();
@@ -520,7 +517,7 @@ async fn serve(config: &Config, log: Logger, signals: &Signals, prepared: Prepar
                 return Ok(End::Received);
             }
             Some(Verdict::Removed) => break End::Removed,
-            None => runtime.sleep(SIGNAL_POLL).await,
+            None => node.tick().await,
         }
     };
     match &end {
@@ -557,7 +554,7 @@ async fn compare_at_start(node: &Rc<Node>, signals: &Signals) -> Result<Option<S
         match outcome.take() {
             // It is no member, or shall be opened again: the caller sees.
             None if node.verdict().is_some() => return Ok(None),
-            None => node.runtime.sleep(SIGNAL_POLL).await,
+            None => node.tick().await,
             Some(Ok(())) => {
                 let passed = "initial corruption checking passed; no corruption";
                 node.log.info(passed, &[("local-member-id", &id)]);

@@ -1,16 +1,13 @@
 //! What the member does unasked: automatic compaction, and telling of compactions that are through.
 
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use engine::types::Revision;
 
 use crate::compactor::{Compactor, Facts};
 use crate::config::AutoCompaction;
 use crate::node::Node;
-
-/// How often it looks.
-const LOOK: Duration = Duration::from_millis(50);
 
 /// Compactions whose reclaim is under way.
 #[derive(Debug)]
@@ -28,7 +25,7 @@ impl Node {
         let told = self.cores.borrow().replica.store().published().1.compacted;
         let mut through = Through { told, begun: None };
         loop {
-            self.runtime.sleep(LOOK).await;
+            self.tick().await;
             let facts = self.facts();
             if let Some(revision) = compactor.poll(Instant::now(), facts, &self.log) {
                 let outcome = self.compact_outside(revision).await;

@@ -15,6 +15,9 @@
 // Messages on their way to one member.
 mod link;
 
+// News that need no message of their own.
+pub(crate) mod piggyback;
+
 // Where it is.
 mod names;
 

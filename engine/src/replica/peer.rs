@@ -166,6 +166,16 @@ impl Message {
         }
     }
 
+    /// How many entries it brings, if it is an append; one without any tells what is committed.
+    pub fn appended(&self) -> Option<usize> {
+        match self {
+            Message::Raft(raft::Message { payload: raft::Payload::Append { entries, .. }, .. }) => {
+                Some(entries.len())
+            }
+            _ => None,
+        }
+    }
+
     /// Whether it may overtake others: small, and of no use when late.
     pub fn is_urgent(&self) -> bool {
         match self {
