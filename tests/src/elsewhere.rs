@@ -1,11 +1,12 @@
 //! Clients that would run on other machines.
 
+use std::io;
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::nice;
-use rustix::thread::gettid;
+use rustix::process::{Pid, nice};
+use rustix::thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity};
 use rustix::time::{ClockId, clock_gettime};
 
 /// From here on this thread, and all that it begins, have the processor only while nobody else wants it: what is measured
@@ -32,6 +33,32 @@ fn schedule(policy: &str, priority: u8) -> bool {
     let thread = gettid().as_raw_nonzero().to_string();
     let changed = Command::new("chrt").args([policy, "--pid", &priority.to_string(), &thread]).output();
     changed.is_ok_and(|output| output.status.success())
+}
+
+/// While it lives, this thread and all that it begins keep off the processor of a server that has chosen one.
+#[derive(Debug)]
+pub struct Away {
+    before: CpuSet,
+}
+
+impl Away {
+    /// From that of the `server` with this process id.
+    pub fn from(server: u32) -> io::Result<Away> {
+        let (before, taken) = (sched_getaffinity(None)?, sched_getaffinity(Pid::from_raw(server as i32))?);
+        let mut left = before;
+        (0..CpuSet::MAX_CPU).filter(|cpu| taken.is_set(*cpu)).for_each(|cpu| left.unset(cpu));
+        if left.count() > 0 {
+            sched_setaffinity(None, &left)?;
+        }
+        Ok(Away { before })
+    }
+}
+
+impl Drop for Away {
+    fn drop(&mut self) {
+        // It was allowed a moment ago.
+        let _ = sched_setaffinity(None, &self.before);
+    }
 }
 
 /// Keeps a process to a share of a processor. Virtual machines have a quota of time, the emulation of their disks included, and

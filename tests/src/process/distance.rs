@@ -52,13 +52,14 @@ impl Size {
 /// Runs it.
 pub fn run(binary: &Binary, size: Size) -> Verdict {
     let scratch = Scratch::new("distance")?;
-    let disk = disk(scratch.path(), size.writes)?;
-    let way = round_trip(size.writes)?;
+    let block = Block::create(&scratch.path().join("alone"))?;
+    let disk = repeat(size.writes, || Ok(block.write()?))?;
+    let way = bare(None, size.writes)?;
+    let both = bare(Some(scratch.path()), size.writes)?;
     let mut cluster = Cluster::start(binary, Network::Apart(ROUND_TRIP / 2), scratch.path(), MEMBERS)?;
     let mut leader = cluster.wait_leader()?;
     let mut client = Client::open(cluster.clients()[leader])?;
-    let puts = (0..size.writes).map(|_| timed(|| put(&mut client))).collect::<Result<Vec<_>, _>>()?;
-    let puts = Times::of(puts);
+    let puts = repeat(size.writes, || put(&mut client))?;
 
     let (mut moves, mut kills) = (Vec::new(), Vec::new());
     for _ in 0..size.turns {
@@ -78,8 +79,8 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
     }
     let (moves, kills) = (Times::of(moves), Times::of(kills));
     let numbers = format!(
-        "there and back {way}, the disk {disk}: puts {puts}; MoveLeader {moves}; from a leader's kill to the next put {kills}, {} \
-         times each",
+        "there and back {way}, the disk {disk}, both together {both}: puts {puts}; MoveLeader {moves}; from a leader's kill \
+         to the next put {kills}, {} times each",
         size.turns
     );
     let is_well = puts.p50 <= way.p50 + disk.p50 + OWN_MAX
@@ -93,6 +94,10 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
 fn timed(work: impl FnOnce() -> Result<(), Failure>) -> Result<Duration, Failure> {
     let begun = Instant::now();
     work().map(|()| begun.elapsed())
+}
+
+fn repeat(count: usize, mut work: impl FnMut() -> Result<(), Failure>) -> Result<Times, Failure> {
+    Ok(Times::of((0..count).map(|_| timed(&mut work)).collect::<Result<_, _>>()?))
 }
 
 fn put(client: &mut Client) -> Result<(), Failure> {
@@ -116,39 +121,43 @@ fn put_anywhere(members: &[SocketAddr]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// How long a message takes to another member and back, if that answers at once.
-fn round_trip(count: usize) -> io::Result<Times> {
+/// How long a message takes to a thread as far away as another member, and back. With a `dir` that makes a block durable there
+/// before it answers, as a follower must; else it answers at once.
+fn bare(dir: Option<&Path>, count: usize) -> Result<Times, Failure> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut near = TcpStream::connect(relay::open(listener.local_addr()?, ROUND_TRIP / 2)?)?;
     let (mut far, _) = listener.accept()?;
     for end in [&near, &far] {
         end.set_nodelay(true)?;
     }
+    let block = dir.map(|dir| Block::create(&dir.join("far"))).transpose()?;
     let answering = thread::spawn(move || {
         let mut heard = [0; MESSAGE_LEN];
-        while far.read_exact(&mut heard).and_then(|()| far.write_all(&heard)).is_ok() {}
+        while far.read_exact(&mut heard).is_ok() {
+            block.iter().try_for_each(Block::write)?;
+            far.write_all(&heard)?;
+        }
+        io::Result::Ok(())
     });
     let mut message = [0; MESSAGE_LEN];
-    let ask = |_| {
-        let begun = Instant::now();
-        near.write_all(&message)?;
-        near.read_exact(&mut message)?;
-        Ok(begun.elapsed())
-    };
-    let times = (0..count).map(ask).collect::<io::Result<Vec<_>>>()?;
+    let times =
+        repeat(count, || Ok(near.write_all(&message).and_then(|()| near.read_exact(&mut message))?));
     drop(near);
-    answering.join().expect("it does not panic");
-    Ok(Times::of(times))
+    answering.join().expect("it does not panic")?;
+    times
 }
 
-/// How long the disk takes for a block.
-fn disk(dir: &Path, count: usize) -> io::Result<Times> {
-    let file = File::create(dir.join("block"))?;
-    let write = |_| {
-        let begun = Instant::now();
-        file.write_all_at(&[1; 4096], 0)?;
-        file.sync_data()?;
-        Ok(begun.elapsed())
-    };
-    Ok(Times::of((0..count).map(write).collect::<io::Result<Vec<_>>>()?))
+/// A file of one block.
+struct Block(File);
+
+impl Block {
+    fn create(path: &Path) -> io::Result<Block> {
+        File::create(path).map(Block)
+    }
+
+    /// Durably.
+    fn write(&self) -> io::Result<()> {
+        self.0.write_all_at(&[1; 4096], 0)?;
+        self.0.sync_data()
+    }
 }

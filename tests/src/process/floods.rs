@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use crate::client::Client;
 use crate::differential::build::get;
-use crate::elsewhere::{hearing_at_once, work_elsewhere};
+use crate::elsewhere::{Away, hearing_at_once, work_elsewhere};
 use crate::server::{Binary, Server};
 use crate::wire::{Frame, FrameKind};
 
@@ -44,7 +44,7 @@ struct Terms {
 }
 
 /// On a quiet machine.
-const FULL: Terms = Terms { time: Duration::from_secs(30), factor: 2, noise: Duration::from_millis(2) };
+const FULL: Terms = Terms { time: Duration::from_secs(30), factor: 2, noise: Duration::ZERO };
 /// In CI, where the floods, the server and everybody else share two cores.
 const SHORT: Terms = Terms { time: Duration::from_secs(2), factor: 10, noise: Duration::from_millis(150) };
 
@@ -56,6 +56,7 @@ pub fn run(binary: &Binary, full: bool) -> Verdict {
     attack::prepare(address)?;
     let idle = (0..IDLE_CONNECTIONS).map(|_| Client::open(address)).collect::<Result<Vec<_>, _>>()?;
     let process = server.id();
+    let _away = Away::from(process)?;
     let empty = resident_bytes(process)?;
     let quiet = Honest::measure(address, terms.time)?;
     let before = resident_bytes(process)?;

@@ -17,7 +17,7 @@ use prost::Message;
 
 use crate::client::Client;
 use crate::differential::build::{op, put};
-use crate::elsewhere::{Quota, hearing_at_once, work_elsewhere};
+use crate::elsewhere::{Away, Quota, hearing_at_once, work_elsewhere};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::KeyValue;
 use crate::random::Random;
@@ -71,7 +71,7 @@ impl Size {
         objects: 300_000,
         quiet: Duration::from_secs(40),
         percent: 150,
-        noise: Duration::from_millis(2),
+        noise: Duration::ZERO,
     };
 }
 
@@ -86,6 +86,7 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
     let mut server = Server::start(inside.as_ref().unwrap_or(binary), &["--quota-backend-bytes=8589934592"])?;
     let (address, process) = (server.client(), server.id());
     fill(address, 0..size.objects, |number| op(put(key(number), value(number, 0))))?;
+    let _away = Away::from(process)?;
     let mut writer = Writer::open(address, size.objects)?;
     let over = AtomicBool::new(false);
     let quiet = writer.put_for(size.quiet, &over)?;
@@ -156,7 +157,7 @@ struct Times {
 
 impl std::fmt::Display for Times {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "p99 {:.1?}, max {:.1?} of {}", self.p99, self.max, self.count)
+        write!(f, "p99 {:.2?}, max {:.1?} of {}", self.p99, self.max, self.count)
     }
 }
 

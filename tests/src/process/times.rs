@@ -23,6 +23,6 @@ impl Times {
 
 impl fmt::Display for Times {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "p50 {:.1?} p99 {:.1?}", self.p50, self.p99)
+        write!(f, "p50 {:.2?} p99 {:.2?}", self.p50, self.p99)
     }
 }
