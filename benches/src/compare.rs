@@ -6,11 +6,14 @@ mod host;
 mod results;
 
 // What is run.
+mod benchmark;
 mod clientv3;
 mod cluster;
 mod rest;
 mod restart;
 mod scenario;
+mod slow;
+mod soak;
 mod upkeep;
 
 // What else can be asked than etcd.
@@ -39,20 +42,26 @@ pub enum Part {
     Rest,
     /// First reads after an orderly stop and after kill -9, and memory.
     Restart,
-    /// Latency while most of a store is given back.
+    /// Latency beside a checkpoint, a snapshot, and while most of a store is given back.
     Upkeep,
     /// Three members.
     Cluster,
+    /// Three members, whose leader has a slow disk.
+    Slow,
+    /// Half an hour at half of the greatest rate.
+    Soak,
 }
 
 impl Part {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(&str, Part); 5] = [
+    pub const ALL: [(&str, Part); 7] = [
         ("work", Part::Work),
         ("rest", Part::Rest),
         ("restart", Part::Restart),
         ("upkeep", Part::Upkeep),
         ("cluster", Part::Cluster),
+        ("slow", Part::Slow),
+        ("soak", Part::Soak),
     ];
 }
 
@@ -63,19 +72,33 @@ pub fn run_all(
     options: &Options,
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
-    for round in 1..=options.rounds {
-        for part in parts {
-            for contender in contenders.iter().filter(|contender| *part == Part::Work || !contender.briefly) {
-                results.turn(round, &contender.binary.name);
-                match part {
-                    Part::Work => scenario::run_scenarios(contender, options, round, results),
-                    Part::Rest => rest::run_rest(contender, options, results),
-                    Part::Restart => restart::run_restarts(contender, options, results),
-                    Part::Upkeep => upkeep::run_upkeep(contender, options, round, results),
-                    Part::Cluster => cluster::run_cluster(contender, options, round, results),
-                }?;
+    for part in parts {
+        let mut by_turns = |rounds, run: Turn<'_>| {
+            for round in 1..=rounds {
+                for contender in contenders.iter().filter(|contender| !contender.briefly) {
+                    results.turn(round, &contender.binary.name);
+                    run(contender, round, results)?;
+                }
             }
-        }
+            Ok(())
+        };
+        match part {
+            Part::Rest => by_turns(options.rounds, &|it, _, results| rest::run_rest(it, options, results)),
+            Part::Upkeep => by_turns(options.rounds, &|it, round, results| {
+                upkeep::run_upkeep(it, options, round, results)
+            }),
+            Part::Cluster => by_turns(options.rounds, &|it, round, results| {
+                cluster::run_cluster(it, options, round, results)
+            }),
+            Part::Slow => by_turns(options.rounds, &|it, _, results| slow::run_slow(it, options, results)),
+            // These have all their rounds in one life of a store.
+            Part::Restart => by_turns(1, &|it, _, results| restart::run_restarts(it, options, results)),
+            Part::Soak => by_turns(1, &|it, _, results| soak::run_soak(it, options, results)),
+            Part::Work => scenario::run_scenarios(contenders, options, results),
+        }?;
     }
     Ok(())
 }
+
+/// What a part does with one contender in one round.
+type Turn<'a> = &'a dyn Fn(&Contender, usize, &mut Results) -> Result<(), Box<dyn Error>>;

@@ -4,18 +4,15 @@
 use std::fs;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use load::{Latencies, Method, Pace, Plan, Summary, Target, Unary, Workload, call, run_with};
-use net::tls::admission::Allowed;
-use net::tls::client::{Client, Trust};
-use net::tls::identity;
-use net::tls::protocol::{Protocol, Wishes};
+use load::{Method, Pace, Plan, Summary, Target, VALUE_LEN_MAX, Workload, call, run_watched};
 
 const USAGE: &str = "\
 Usage:
-  kontiki bench put|get|get-serializable [flags]
+  kontiki bench put|txn|get|get-serializable [flags]
       Asks a server for random keys, below kontiki-bench/, and deletes them in the end.
       --endpoint HOST:PORT   the server (127.0.0.1:2379)
       --rate N               requests a second, whatever the server does: latency counts from when a request was due, so
@@ -24,7 +21,7 @@ Usage:
       --clients N            clients of each (10)
       --seconds N            for how long (10)
       --keys N               how many keys there are (100000)
-      --value-size N         bytes of a value (256)
+      --value-size N         bytes of a value, up to 65000 (256)
       --cacert FILE          speak TLS, and trust whom this names
       --cert FILE --key FILE what to show for it
 ";
@@ -72,9 +69,10 @@ fn parse(arguments: &[String]) -> Result<Wanted, String> {
     let (method, flags) = arguments.split_first().ok_or("what is to be measured?")?;
     let method = match method.as_str() {
         "put" => Method::Put,
+        "txn" => Method::Txn,
         "get" => Method::Get,
         "get-serializable" => Method::SerializableGet,
-        other => return Err(format!("{other} is not put, get or get-serializable")),
+        other => return Err(format!("{other} is not put, txn, get or get-serializable")),
     };
     let mut wanted = Wanted {
         method,
@@ -112,6 +110,9 @@ fn parse(arguments: &[String]) -> Result<Wanted, String> {
             "--clients" => wanted.clients = count()? as usize,
             "--seconds" => wanted.seconds = count()?,
             "--keys" => wanted.keys = count()?,
+            "--value-size" if count()? > VALUE_LEN_MAX as u64 => {
+                return Err(format!("{name}: at most {VALUE_LEN_MAX}"));
+            }
             "--value-size" => wanted.value_len = count()? as usize,
             "--cacert" => wanted.authorities = Some(value),
             "--cert" => certificate = Some(value),
@@ -151,7 +152,7 @@ fn measure(wanted: &Wanted) -> io::Result<bool> {
             ..filling
         };
         filled = carry_out("measuring", &target, &plan)?;
-        print!("{}", report(&mut filled));
+        print!("{}", report(&filled));
     }
     eprintln!("deleting the keys");
     (0..=u8::MAX).try_for_each(|group| delete(&target, group))?;
@@ -168,46 +169,32 @@ fn target(wanted: &Wanted) -> io::Result<Target> {
     let address: SocketAddr = wanted.endpoint.to_socket_addrs()?.next().ok_or_else(no_address)?;
     // An IPv6 address stands in brackets.
     let host = wanted.endpoint.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
-    let tls = match &wanted.authorities {
-        Some(file) => {
-            Some((greeter(file, wanted.certificate.as_ref()).map_err(io::Error::other)?, host.to_owned()))
-        }
+    let Some(authorities) = &wanted.authorities else { return Ok(address.into()) };
+    let read = |file: &str| fs::read(file).map_err(|error| io::Error::other(format!("{file}: {error}")));
+    let shown = match &wanted.certificate {
+        Some((certificate, key)) => Some((read(certificate)?, read(key)?)),
         None => None,
     };
-    Ok(Target { address, tls })
-}
-
-fn greeter(authorities: &str, certificate: Option<&(String, String)>) -> Result<Client, String> {
-    let read = |file: &str| fs::read(file).map_err(|error| format!("{file}: {error}"));
-    let (protocol, _) = Protocol::new(&Wishes::default())?;
-    let trust =
-        identity::authorities(&read(authorities)?).map_err(|error| format!("{authorities}: {error}"))?;
-    let shown = match certificate {
-        Some((certificate, key)) => Some(identity::read(&read(certificate)?, &read(key)?, &protocol)?),
-        None => None,
-    };
-    Client::new(&protocol, shown, Trust::Authorities(trust), Allowed::Anyone)
+    Target::from(address).secure(host, &read(authorities)?, shown).map_err(io::Error::other)
 }
 
 /// Runs it, and says every second how far it is.
 fn carry_out(name: &str, target: &Target, plan: &Plan) -> io::Result<Summary> {
-    let open = |_| Unary::open(target, &plan.workload);
-    let connections = (0..plan.connections).map(open).collect::<io::Result<Vec<_>>>()?;
     let (mut told, mut told_at) = (0, Instant::now());
-    run_with(connections, plan, &mut |answered| {
+    run_watched(target, plan, &mut |answered| {
         let since = told_at.elapsed();
         if since >= Duration::from_secs(1) {
             eprintln!("{name}: {:.0} requests a second", (answered - told) as f64 / since.as_secs_f64());
             (told, told_at) = (answered, Instant::now());
         }
+        ControlFlow::Continue(())
     })
 }
 
-fn report(summary: &mut Summary) -> String {
+fn report(summary: &Summary) -> String {
     let mut text = format!("{:.0} requests a second, {} in all\n", summary.rate(), summary.operations);
-    let latencies: &mut Latencies = &mut summary.latencies;
     for (name, quantile) in QUANTILES {
-        text += &format!("{name:7} {:10.3} ms\n", latencies.quantile(quantile).as_secs_f64() * 1e3);
+        text += &format!("{name:7} {:10.3} ms\n", summary.latencies.quantile(quantile).as_secs_f64() * 1e3);
     }
     text
 }
@@ -237,7 +224,15 @@ mod tests {
     fn flags_are_taken_in_both_forms() {
         let wanted = parsed("put --rate=500 --connections 3 --endpoints http://[::1]:2379").unwrap();
         assert_eq!((wanted.rate, wanted.connections, &*wanted.endpoint), (Some(500.0), 3, "[::1]:2379"));
-        for wrong in ["", "delete", "put --rate", "put --rate 0", "get --cert x", "get --fast yes"] {
+        for wrong in [
+            "",
+            "delete",
+            "put --rate",
+            "put --rate 0",
+            "put --value-size 70000",
+            "get --cert x",
+            "get --fast yes",
+        ] {
             assert!(parsed(wrong).is_err(), "{wrong}");
         }
     }

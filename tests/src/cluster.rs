@@ -175,8 +175,7 @@ impl Cluster {
 
     /// SIGSTOP or SIGCONT.
     pub fn pause(&self, at: usize, paused: bool) -> io::Result<()> {
-        let signal = if paused { Signal::STOP } else { Signal::CONT };
-        self.members[at].process.as_ref().map_or(Ok(()), |process| process.signal(signal))
+        self.members[at].process.as_ref().map_or(Ok(()), |process| process.pause(paused))
     }
 
     /// What a member says of itself, if it does so soon.

@@ -1,17 +1,23 @@
 //! Waiting for thousands of connections, of which a few have something to say.
 
 use std::io;
+use std::num::NonZeroU64;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use rustix::buffer::spare_capacity;
-use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::thread::set_current_timer_slack;
 
 use super::socket::Socket;
 
 /// Most that are heard of in one wait.
 const HEARD_MAX: usize = 1024;
+
+/// epoll rounds a wait up to whole milliseconds, and an open loop would count that as the server's. Shorter waits than this are
+/// made by `ppoll`.
+pub(super) const COARSE_WAIT: Duration = Duration::from_millis(100);
 
 /// Connections that are waited for together: the same ones in the same order each time.
 pub(super) struct Crowd {
@@ -23,6 +29,8 @@ pub(super) struct Crowd {
 
 impl Crowd {
     pub fn new() -> io::Result<Crowd> {
+        // By default the kernel may wake a thread 50 us late.
+        set_current_timer_slack(NonZeroU64::new(1))?;
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         Ok(Crowd { epoll, full: Vec::new(), events: Vec::with_capacity(HEARD_MAX) })
     }
@@ -51,7 +59,11 @@ impl Crowd {
 
     /// Waits for bytes, at most `limit`; gives the places of those that have some.
     pub fn wait(&mut self, limit: Duration) -> io::Result<impl Iterator<Item = usize>> {
-        let timeout = Timespec::try_from(limit).map_err(io::Error::other)?;
+        let mut timeout = Timespec::try_from(limit).map_err(io::Error::other)?;
+        if !limit.is_zero() && limit < COARSE_WAIT {
+            poll(&mut [PollFd::new(&self.epoll, PollFlags::IN)], Some(&timeout))?;
+            timeout = Timespec::default();
+        }
         self.events.clear();
         epoll::wait(&self.epoll, spare_capacity(&mut self.events), Some(&timeout))?;
         let is_readable = |event: &&Event| {

@@ -1,40 +1,45 @@
-//! Latencies, all of them: exact quantiles cost less than an argument about buckets.
+//! Latencies in an HDR histogram (Gil Tene): as much memory for a run of hours as for one of a second.
 
 use std::time::Duration;
 
-/// Every latency of a run, in units of 100 ns (429 s at most).
-#[derive(Clone, Debug, Default)]
+use hdrhistogram::Histogram;
+
+/// Longer ones count as this.
+const LONGEST: Duration = Duration::from_secs(3600);
+
+/// Every latency of a run, to three digits.
+#[derive(Clone, Debug)]
 pub struct Latencies {
-    ticks: Vec<u32>,
-    sorted: bool,
+    nanos: Histogram<u64>,
+}
+
+impl Default for Latencies {
+    fn default() -> Latencies {
+        Latencies {
+            nanos: Histogram::new_with_max(LONGEST.as_nanos() as u64, 3).expect("the bounds are sound"),
+        }
+    }
 }
 
 impl Latencies {
     /// Adds one.
     pub fn add(&mut self, latency: Duration) {
-        self.ticks.push(u32::try_from(latency.as_nanos() / 100).unwrap_or(u32::MAX));
-        self.sorted = false;
+        self.nanos.saturating_record(latency.min(LONGEST).as_nanos() as u64);
     }
 
     /// How many there are.
     pub fn len(&self) -> usize {
-        self.ticks.len()
+        self.nanos.len() as usize
     }
 
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
-        self.ticks.is_empty()
+        self.nanos.is_empty()
     }
 
     /// The latency that `quantile` (0 to 1) of all do not exceed; 0 if there are none.
-    pub fn quantile(&mut self, quantile: f64) -> Duration {
-        if !self.sorted {
-            self.ticks.sort_unstable();
-            self.sorted = true;
-        }
-        let rank = (self.ticks.len() as f64 * quantile).ceil() as usize;
-        let ticks = self.ticks.get(rank.saturating_sub(1)).copied().unwrap_or(0);
-        Duration::from_nanos(u64::from(ticks) * 100)
+    pub fn quantile(&self, quantile: f64) -> Duration {
+        Duration::from_nanos(self.nanos.value_at_quantile(quantile))
     }
 }
 
@@ -43,12 +48,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_exact() {
+    fn quantiles_are_never_too_good_and_right_to_three_digits() {
         let mut latencies = Latencies::default();
         assert_eq!(latencies.quantile(0.5), Duration::ZERO);
         (1..=100).rev().for_each(|ms| latencies.add(Duration::from_millis(ms)));
-        for (quantile, ms) in [(0.0, 1), (0.01, 1), (0.5, 50), (0.99, 99), (1.0, 100)] {
-            assert_eq!(latencies.quantile(quantile), Duration::from_millis(ms), "{quantile}");
+        for (quantile, ms) in [(0.01, 1), (0.5, 50), (0.99, 99), (1.0, 100)] {
+            let (found, exact) = (latencies.quantile(quantile), Duration::from_millis(ms));
+            assert!((exact..=exact + exact / 1000).contains(&found), "{quantile}: {found:?}");
         }
     }
 }

@@ -18,6 +18,8 @@ pub use caller::{Caller, Unary};
 pub use latencies::Latencies;
 pub use link::{Frame, Input, Link, REFILL_AT, Trailers, WINDOW_DEFAULT, frame_header, kind};
 pub use once::call;
-pub use run::{DRAIN_MAX, Pace, Plan, Summary, run, run_with};
+pub use run::{DRAIN_MAX, Pace, Plan, Progress, Summary, run, run_watched, run_with};
 pub use socket::{Socket, Target, wait};
-pub use workload::{INDEXED_BLOCK, KEY_LEN, Method, Workload, block_of, first_block, key_bytes, scatter};
+pub use workload::{
+    INDEXED_BLOCK, KEY_LEN, Method, VALUE_LEN_MAX, Workload, block_of, first_block, key_bytes, scatter,
+};

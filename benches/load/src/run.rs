@@ -1,10 +1,11 @@
 //! One run of a plan: connections served in turn from one thread, until the time or the requests are used up.
 
 use std::io;
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use super::caller::{Caller, Unary};
-use super::crowd::Crowd;
+use super::crowd::{COARSE_WAIT, Crowd};
 use super::latencies::Latencies;
 use super::socket::Target;
 use super::workload::{Keys, Workload, scatter};
@@ -74,17 +75,21 @@ impl Summary {
 
 /// Carries out `plan` against the server at `target`.
 pub fn run(target: &Target, plan: &Plan) -> io::Result<Summary> {
-    let open = |_| Unary::open(target, &plan.workload);
-    let connections = (0..plan.connections).map(open).collect::<io::Result<Vec<_>>>()?;
-    run_with(connections, plan, &mut |_| {})
+    run_watched(target, plan, &mut |_| ControlFlow::Continue(()))
 }
 
-/// The same over connections that are open; `progress` hears again and again how many answers there are.
-pub fn run_with<C: Caller>(
-    connections: Vec<C>,
-    plan: &Plan,
-    progress: &mut dyn FnMut(usize),
-) -> io::Result<Summary> {
+/// Hears again and again how many answers there are, and may end the run.
+pub type Progress<'a> = &'a mut dyn FnMut(usize) -> ControlFlow<()>;
+
+/// The same, for as long as `progress` wants.
+pub fn run_watched(target: &Target, plan: &Plan, progress: Progress<'_>) -> io::Result<Summary> {
+    let open = |_| Unary::open(target, &plan.workload);
+    let connections = (0..plan.connections).map(open).collect::<io::Result<Vec<_>>>()?;
+    run_with(connections, plan, progress)
+}
+
+/// The same over connections that are open.
+pub fn run_with<C: Caller>(connections: Vec<C>, plan: &Plan, progress: Progress<'_>) -> io::Result<Summary> {
     let keys = match plan.requests {
         Some(requests) if requests >= plan.workload.keys => Keys::InOrder(0),
         _ => Keys::Uniform { turn: scatter(plan.seed), keys: plan.workload.keys },
@@ -104,12 +109,14 @@ struct Run<'a, C> {
 }
 
 impl<C: Caller> Run<'_, C> {
-    fn finish(mut self, progress: &mut dyn FnMut(usize)) -> io::Result<Summary> {
+    fn finish(mut self, progress: Progress<'_>) -> io::Result<Summary> {
         let end = self.start + self.plan.duration;
         while Instant::now() < end && !self.spent() && self.keeps_up() {
             self.send_due();
             self.turn(end)?;
-            progress(self.latencies.len());
+            if progress(self.latencies.len()).is_break() {
+                break;
+            }
         }
         let kept_up = self.keeps_up();
         // What was answered until here counts; what is still under way only has to end.
@@ -187,8 +194,8 @@ impl<C: Caller> Run<'_, C> {
         match self.plan.pace {
             Pace::Closed { .. } => true,
             Pace::Open { rate } => {
-                // A request that waits for its answer has been sent; so both count.
-                let waiting = self.under_way() as f64 / rate;
+                // A request that waits for its answer has been sent; so both count, but for the newest.
+                let waiting = self.under_way().saturating_sub(1) as f64 / rate;
                 self.due_at(rate).elapsed().as_secs_f64() + waiting < BEHIND_MAX.as_secs_f64()
             }
         }
@@ -211,6 +218,6 @@ impl<C: Caller> Run<'_, C> {
             Pace::Open { rate } => self.due_at(rate).min(end),
             Pace::Closed { .. } => end,
         };
-        next.saturating_duration_since(Instant::now()).min(Duration::from_millis(100))
+        next.saturating_duration_since(Instant::now()).min(COARSE_WAIT)
     }
 }

@@ -5,7 +5,10 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use net::tls::client::Client;
+use net::tls::admission::Allowed;
+use net::tls::client::{Client, Trust};
+use net::tls::identity;
+use net::tls::protocol::{Protocol, Wishes};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConnection;
 
@@ -16,6 +19,26 @@ pub struct Target {
     pub address: SocketAddr,
     /// Who greets, and the name that the server's certificate must have; plain if there is none.
     pub tls: Option<(Client, String)>,
+}
+
+impl Target {
+    /// The same under TLS, with a certificate for `host` by one of `authorities`. `shown` is the client's own certificate
+    /// and its key; all are PEM.
+    ///
+    /// Errors: one of them cannot be read.
+    pub fn secure(
+        self,
+        host: &str,
+        authorities: &[u8],
+        shown: Option<(Vec<u8>, Vec<u8>)>,
+    ) -> Result<Target, String> {
+        let (protocol, _) = Protocol::new(&Wishes::default())?;
+        let trust = identity::authorities(authorities).map_err(|error| format!("authorities: {error}"))?;
+        let shown =
+            shown.map(|(certificate, key)| identity::read(&certificate, &key, &protocol)).transpose()?;
+        let client = Client::new(&protocol, shown, Trust::Authorities(trust), Allowed::Anyone)?;
+        Ok(Target { tls: Some((client, host.to_owned())), ..self })
+    }
 }
 
 impl From<SocketAddr> for Target {

@@ -4,7 +4,12 @@ use super::link::{FRAME_HEADER_LEN, frame_header, kind};
 
 /// All keys are this long: 64 bits in hex.
 pub const KEY_LEN: usize = 16;
+/// A request must fit the window that every stream begins with (RFC 9113 §6.9.2): the generator waits for no more.
+pub const VALUE_LEN_MAX: usize = 65_000;
+/// Of a gRPC message.
 const PREFIX_LEN: usize = 5;
+/// What every server takes in a frame (RFC 9113 §4.2).
+const FRAME_LEN_MAX: usize = 16 << 10;
 
 /// Which call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,6 +20,10 @@ pub enum Method {
     Get,
     /// Serializable read of one key.
     SerializableGet,
+    /// Transaction that puts a value if its key is there.
+    Txn,
+    /// gRPC's own health check, which asks nothing of the store: what a call costs by itself.
+    Empty,
 }
 
 /// Which calls, over which keys.
@@ -26,7 +35,7 @@ pub struct Workload {
     pub prefix: &'static str,
     /// How many keys there are.
     pub keys: u64,
-    /// Bytes of a value.
+    /// Bytes of a value: at most [`VALUE_LEN_MAX`].
     pub value_len: usize,
 }
 
@@ -36,25 +45,35 @@ impl Workload {
         match self.method {
             Method::Put => "/etcdserverpb.KV/Put",
             Method::Get | Method::SerializableGet => "/etcdserverpb.KV/Range",
+            Method::Txn => "/etcdserverpb.KV/Txn",
+            Method::Empty => "/grpc.health.v1.Health/Check",
         }
     }
 
     /// The message for `key`.
     pub fn message(&self, key: &[u8; KEY_LEN]) -> Vec<u8> {
-        let mut message = vec![0x0a, (self.prefix.len() + KEY_LEN) as u8];
-        message.extend_from_slice(self.prefix.as_bytes());
-        message.extend_from_slice(key);
+        let key = [self.prefix.as_bytes(), key].concat();
+        let put = || [field(1, &key), field(2, &vec![b'v'; self.value_len])].concat();
         match self.method {
-            Method::Put => {
-                message.push(0x12);
-                push_varint(&mut message, self.value_len);
-                message.resize(message.len() + self.value_len, b'v');
+            Method::Put => put(),
+            Method::Get => field(1, &key),
+            Method::SerializableGet => [field(1, &key), vec![0x38, 1]].concat(),
+            Method::Txn => {
+                // GREATER, the key, version 0.
+                let compare = [vec![0x08, 1], field(3, &key), vec![0x20, 0]].concat();
+                [field(1, &compare), field(2, &field(2, &put()))].concat()
             }
-            Method::Get => {}
-            Method::SerializableGet => message.extend([0x38, 1]),
+            Method::Empty => Vec::new(),
         }
-        message
     }
+}
+
+/// A protobuf field of bytes; `number` is below 16.
+fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
+    let mut field = vec![number << 3 | 2];
+    push_varint(&mut field, bytes.len());
+    field.extend_from_slice(bytes);
+    field
 }
 
 /// The header block of the first request on a connection. It enters path, authority, content-type and te into the
@@ -90,29 +109,36 @@ pub fn block_of(path: &str) -> Vec<u8> {
 #[derive(Clone, Debug)]
 pub(super) struct Template {
     bytes: Vec<u8>,
-    data_at: usize,
-    key_at: usize,
+    frames_at: Vec<usize>,
+    keys_at: Vec<usize>,
+    data_len: usize,
 }
 
 impl Template {
     /// The first request of a connection, or any later one.
     pub fn new(workload: &Workload, first: bool) -> Template {
         let block = if first { first_block(workload.path()) } else { INDEXED_BLOCK.to_vec() };
-        let message = workload.message(&[b'0'; KEY_LEN]);
+        // No text, so that it is found where keys go and nowhere else.
+        let blank = [0xff; KEY_LEN];
+        let message = workload.message(&blank);
+        let data = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
         let mut bytes = frame_header(block.len(), kind::HEADERS, kind::END_HEADERS, 0).to_vec();
         bytes.extend_from_slice(&block);
-        let data_at = bytes.len();
-        bytes.extend_from_slice(&frame_header(PREFIX_LEN + message.len(), kind::DATA, kind::END_STREAM, 0));
-        bytes.push(0);
-        bytes.extend_from_slice(&(message.len() as u32).to_be_bytes());
-        let key_at = bytes.len() + 2 + workload.prefix.len();
-        bytes.extend_from_slice(&message);
-        Template { bytes, data_at, key_at }
+        let mut frames_at = vec![0];
+        let mut parts = data.chunks(FRAME_LEN_MAX).peekable();
+        while let Some(part) = parts.next() {
+            frames_at.push(bytes.len());
+            let flags = if parts.peek().is_none() { kind::END_STREAM } else { 0 };
+            bytes.extend_from_slice(&frame_header(part.len(), kind::DATA, flags, 0));
+            bytes.extend_from_slice(part);
+        }
+        let keys_at = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&blank)).collect();
+        Template { bytes, frames_at, keys_at, data_len: PREFIX_LEN + message.len() }
     }
 
     /// Bytes that count against the server's flow-control window.
     pub fn data_len(&self) -> usize {
-        self.bytes.len() - self.data_at - FRAME_HEADER_LEN
+        self.data_len
     }
 
     /// Appends the request for `key` on `stream`.
@@ -120,10 +146,12 @@ impl Template {
         let start = to.len();
         to.extend_from_slice(&self.bytes);
         let bytes = &mut to[start..];
-        for at in [0, self.data_at] {
+        for &at in &self.frames_at {
             bytes[at + 5..at + FRAME_HEADER_LEN].copy_from_slice(&stream.to_be_bytes());
         }
-        bytes[self.key_at..self.key_at + KEY_LEN].copy_from_slice(key);
+        for &at in &self.keys_at {
+            bytes[at..at + KEY_LEN].copy_from_slice(key);
+        }
     }
 }
 
@@ -229,5 +257,14 @@ mod tests {
         assert!(text, "{bytes:?}");
         assert_eq!(template.data_len(), PREFIX_LEN + 2 + "below/".len() + KEY_LEN);
         assert_eq!(bytes[5..9], [0, 0, 0, 7]);
+    }
+
+    #[test]
+    fn a_long_value_takes_several_frames_and_a_transaction_its_key_twice() {
+        let workload = Workload { method: Method::Txn, prefix: "", keys: 1, value_len: 40_000 };
+        let template = Template::new(&workload, false);
+        let flags = template.frames_at[1..].iter().map(|at| template.bytes[at + 4]);
+        assert_eq!(flags.collect::<Vec<_>>(), [0, 0, kind::END_STREAM]);
+        assert_eq!(template.keys_at.len(), 2);
     }
 }

@@ -14,15 +14,18 @@ use kontiki_tests::server::Binary;
 const USAGE: &str = "\
 usage: compare [options]
   --quick            one round, 2 s a scenario and 20000 keys instead of 5 rounds, 5 s and 1000000
-  --part NAME        only work, rest, restart, upkeep or cluster; may be given again
+  --part NAME        only work, rest, restart, upkeep, cluster or slow, or soak, which runs only so; may be given again
   --only TEXT        only scenarios whose name contains TEXT; may be given again
   --alone            only the server and etcd 3.7, not etcd 3.6, Redis and ZooKeeper
+  --unrivalled       only the server
   --subject PATH     the server; default: $KONTIKI_BIN or the newest of target/{release,debug}/kontiki
   --reference PATH   real etcd; default: etcd in $ETCD37_DIR or tests/borrowed/bin/etcd37
   --rounds N         rounds
   --seconds N        seconds a scenario
   --keys N           keys in the store
-  --tail N           puts between the last rest and the kill before a restart (200000: 64 MiB of log)
+  --tail N           puts between a start and the kill before the next one (200000: 64 MiB of log)
+  --missed N         megabytes written while a follower is away (1000; 20 with --quick)
+  --minutes N        of a soak (30)
   --label TEXT       ends the names of the report's files
   --no-report        print, write no files
 Data goes below $KONTIKI_TEST_DIR or target/tmp: put that on the disk that you ask about. Restarts are cold only for root.";
@@ -31,6 +34,7 @@ struct Choice {
     options: Options,
     parts: Vec<Part>,
     is_alone: bool,
+    is_unrivalled: bool,
     subject: Option<String>,
     reference: Option<String>,
     label: Option<String>,
@@ -61,12 +65,15 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Choice, String> {
         keys: 1_000_000,
         value_len: 256,
         tail: 200_000,
+        missed_mb: 1_000,
+        minutes: 30,
         only: Vec::new(),
     };
     let mut choice = Choice {
         options,
         parts: Vec::new(),
         is_alone: false,
+        is_unrivalled: false,
         subject: None,
         reference: None,
         label: None,
@@ -79,6 +86,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Choice, String> {
         match arg.as_str() {
             "--quick" => {
                 (options.rounds, options.duration, options.keys) = (1, Duration::from_secs(2), 20_000);
+                options.missed_mb = 20;
             }
             "--part" => {
                 let name = value()?;
@@ -87,12 +95,15 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Choice, String> {
             }
             "--only" => options.only.push(value()?),
             "--alone" => choice.is_alone = true,
+            "--unrivalled" => choice.is_unrivalled = true,
             "--subject" => choice.subject = Some(value()?),
             "--reference" => choice.reference = Some(value()?),
             "--rounds" => options.rounds = number(value()?)? as usize,
             "--seconds" => options.duration = Duration::from_secs(number(value()?)?),
             "--keys" => options.keys = number(value()?)?,
             "--tail" => options.tail = number(value()?)?,
+            "--missed" => options.missed_mb = number(value()?)?,
+            "--minutes" => options.minutes = number(value()?)?,
             "--label" => choice.label = Some(value()?),
             "--no-report" => choice.report = false,
             _ => return Err(format!("unknown argument {arg}")),
@@ -100,6 +111,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Choice, String> {
     }
     if choice.parts.is_empty() {
         choice.parts = Part::ALL.map(|(_, part)| part).to_vec();
+        choice.parts.retain(|part| *part != Part::Soak);
     }
     Ok(choice)
 }
@@ -124,9 +136,12 @@ fn contenders(choice: &Choice) -> Result<Vec<Contender>, Box<dyn Error>> {
         None => Binary::subject()?.path,
     };
     let subject = Contender::etcd(SUBJECT, &subject, "check the path")?;
+    if choice.is_unrivalled {
+        return Ok(vec![subject]);
+    }
     let cure = "run tests/borrowed/get-etcd.sh, or set ETCD37_DIR";
     let etcd = Contender::etcd(ETCD, &reference(choice), cure)?;
-    let mut contenders = vec![subject, etcd.clone()];
+    let mut contenders = vec![subject.clone(), etcd.clone()];
     if choice.is_alone {
         return Ok(contenders);
     }
@@ -144,6 +159,7 @@ fn contenders(choice: &Choice) -> Result<Vec<Contender>, Box<dyn Error>> {
             Err(missing) => println!("{missing}"),
         }
     }
+    contenders.push(subject.with_flag("Kontiki, 2 executors", "--kontiki-executors=2"));
     Ok(contenders)
 }
 

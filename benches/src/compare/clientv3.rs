@@ -29,6 +29,7 @@ pub(super) fn measure(
     let method = match method {
         Method::Put => "put",
         Method::Get | Method::SerializableGet => "get",
+        Method::Txn | Method::Empty => unreachable!("the Go client puts and gets"),
     };
     let mut command = Command::new(program);
     command.args(["-endpoint", &server.client().to_string(), "-method", method]);

@@ -7,15 +7,16 @@ use std::time::{Duration, Instant};
 use kontiki_tests::cluster::Cluster;
 use kontiki_tests::network::Network;
 use kontiki_tests::scratch::Scratch;
-use load::{Method, Pace, Plan, run};
+use kontiki_tests::server::StartError;
+use load::{Method, Pace, Plan, Workload, run};
 
 use super::contender::{Contender, FLAGS};
-use super::results::{Results, Sample};
-use super::scenario::{LOAD, Options, counted};
+use super::results::Results;
+use super::scenario::{LOAD, Options, beside, counted};
 
 const MEMBERS: usize = 3;
 /// How often a member that catches up is asked how far it is.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// Whom clients ask.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +31,8 @@ enum Through {
 type Scenario = (&'static str, usize, Pace, Method, Through);
 
 /// What a busy Kubernetes cluster writes in a second.
-const STEADY: Pace = Pace::Open { rate: 2_000.0 };
+const RATE: f64 = 2_000.0;
+const STEADY: Pace = Pace::Open { rate: RATE };
 
 const fn closed(streams: usize) -> Pace {
     Pace::Closed { streams }
@@ -58,8 +60,14 @@ const SCENARIOS: [Scenario; 13] = [
     ("3 members: put 1x1, a follower away", 1, closed(1), Method::Put, Through::LeaderOfTwo),
 ];
 
-/// What reports call the return of the follower that was away; an operation is a revision that it missed.
-const CATCH_UP: &str = "3 members: catching up, revisions";
+/// What reports call the return of the follower that was away.
+pub(super) const CATCH_UP: &str = "3 members: catching up";
+/// It may take so long.
+const CATCH_UP_MAX: Duration = Duration::from_secs(600);
+/// What it has missed are values as long as pods are.
+const MISSED_VALUE_LEN: usize = 8_000;
+/// Until the others have written down what they were given.
+const REST: Duration = Duration::from_secs(2);
 
 /// One cluster's life.
 pub fn run_cluster(
@@ -69,9 +77,7 @@ pub fn run_cluster(
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
     let scratch = Scratch::new(&contender.binary.name)?;
-    let mut binary = contender.binary.clone();
-    binary.flags.extend(FLAGS.map(str::to_owned));
-    let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), MEMBERS)?;
+    let mut cluster = start(contender, &scratch)?;
     let leader = cluster.wait_leader()?;
     let follower = (leader + 1) % MEMBERS;
     let members = cluster.clients();
@@ -79,13 +85,13 @@ pub fn run_cluster(
     let load = counted(&processes, LOAD, || run(&members[leader].into(), &options.filling()))?;
     results.add(&format!("3 members: {LOAD}"), load?);
 
-    let mut left_at = None;
+    let mut is_away = false;
     for (name, connections, pace, method, through) in SCENARIOS {
         if !options.is_chosen(name) {
             continue;
         }
-        if through == Through::LeaderOfTwo && left_at.is_none() {
-            left_at = Some(revision(&cluster, leader)?);
+        if through == Through::LeaderOfTwo && !is_away {
+            is_away = true;
             cluster.stop(follower)?;
         }
         let address = members[if through == Through::Follower { follower } else { leader }];
@@ -98,43 +104,39 @@ pub fn run_cluster(
             seed: round as u64,
         };
         let processes = self::processes(&mut cluster);
-        match counted(&processes, name, || run(&address.into(), &plan))? {
-            Ok(sample) => results.add(name, sample),
-            Err(why) => results.say(name, why),
-        }
+        results.take(name, counted(&processes, name, || run(&address.into(), &plan))?);
     }
-    let Some(left_at) = left_at else { return Ok(()) };
+    if !is_away {
+        return Ok(());
+    }
+    let target = members[leader].into();
+    let keys = options.missed_mb * 1_000_000 / MISSED_VALUE_LEN as u64;
+    let workload = Workload { method: Method::Put, prefix: "missed/", keys, value_len: MISSED_VALUE_LEN };
+    counted(&[], CATCH_UP, || run(&target, &Plan { workload, pace: closed(10), ..options.puts(keys) }))??;
     let missed = revision(&cluster, leader)?;
+    thread::sleep(REST);
     cluster.launch(follower)?;
     let processes = self::processes(&mut cluster);
-    let plan = Plan { pace: STEADY, duration: options.duration, requests: None, ..options.filling() };
-    let cluster = &cluster;
-    let (steady, caught_up) = thread::scope(|scope| {
-        let limit = options.duration * 10 + Duration::from_secs(60);
-        let follows = scope.spawn(move || catch_up(cluster, follower, missed, limit));
-        let steady = counted(&processes, ONE_RETURNS, || run(&members[leader].into(), &plan));
-        (steady, follows.join().expect("it only asks and waits"))
-    });
-    let took = caught_up.map_err(|error| format!("{}: {error}", binary.name))?;
-    let rate = (missed - left_at) as f64 / took.as_secs_f64();
-    results.add(CATCH_UP, Sample { rate, ..Sample::default() });
-    match steady? {
-        Ok(sample) => results.add(ONE_RETURNS, sample),
-        Err(why) => results.say(ONE_RETURNS, why),
-    }
+    let follows = || catch_up(&cluster, follower, missed);
+    let (steady, caught_up) = beside(&processes, ONE_RETURNS, &target, options.steady(RATE, 0), follows)?;
+    let took = caught_up.map_err(|error| format!("{}: {error}", contender.binary.name))?;
+    results.note(CATCH_UP, "s", took.as_secs_f64());
+    results.take(ONE_RETURNS, steady);
     Ok(())
 }
 
+/// Three members, with their data in `scratch`.
+pub(super) fn start(contender: &Contender, scratch: &Scratch) -> Result<Cluster, StartError> {
+    let mut binary = contender.binary.clone();
+    binary.flags.extend(FLAGS.map(str::to_owned));
+    Cluster::start(&binary, Network::Loopback, scratch.path(), MEMBERS)
+}
+
 /// Waits until a member has everything up to `revision`.
-fn catch_up(
-    cluster: &Cluster,
-    member: usize,
-    revision: i64,
-    limit: Duration,
-) -> Result<Duration, &'static str> {
+fn catch_up(cluster: &Cluster, member: usize, revision: i64) -> Result<Duration, &'static str> {
     let begun = Instant::now();
     while self::revision(cluster, member).unwrap_or(0) < revision {
-        if begun.elapsed() > limit {
+        if begun.elapsed() > CATCH_UP_MAX {
             return Err("a follower does not catch up");
         }
         thread::sleep(LOOK_AGAIN);

@@ -1,12 +1,16 @@
 //! Who takes turns: the server, real etcd, and stores that people compare with, those that are installed.
 
+use std::error::Error;
 use std::fs;
 use std::io;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kontiki_tests::certificates::Authority;
+use kontiki_tests::scratch::free_ports;
 use kontiki_tests::server::{Binary, Server, Site, StartError};
 use load::{Caller, Plan, Summary, Target, Unary, Workload, run_with};
 
@@ -23,8 +27,8 @@ pub const NO_FSYNC: &str = "etcd 3.7, no fsync";
 /// Redis.
 pub const REDIS: &str = "Redis";
 
-/// What a million keys need of etcd.
-pub(super) const FLAGS: [&str; 1] = ["--quota-backend-bytes=8589934592"];
+/// Room for all that rounds write without a compaction.
+pub(super) const FLAGS: [&str; 1] = ["--quota-backend-bytes=34359738368"];
 /// Java takes a second or two.
 const START_MAX: Duration = Duration::from_secs(30);
 
@@ -96,7 +100,29 @@ impl Contender {
                 server
             }
         };
-        Ok(Running { server, kind: self.kind })
+        Ok(Running { server, kind: self.kind, secure: None })
+    }
+
+    /// The same, with a second port for TLS if it speaks etcd's API.
+    pub fn start_with_tls(&self) -> Result<Running, Box<dyn Error>> {
+        if self.kind != Kind::Etcd {
+            return Ok(self.start()?);
+        }
+        let mut site = Site::new(&self.binary.name)?;
+        let authority = Authority::new("benches");
+        let files =
+            authority.issue("server", &["localhost", "127.0.0.1"]).write(site.scratch().path(), "server")?;
+        let [port] = free_ports()?;
+        let address = SocketAddr::new(site.client().ip(), port);
+        let tls = [
+            format!("--listen-client-urls=http://{},https://{address}", site.client()),
+            format!("--cert-file={}", files.certificate.display()),
+            format!("--key-file={}", files.key.display()),
+        ];
+        let flags = tls.iter().map(String::as_str).chain(FLAGS).collect::<Vec<_>>();
+        let server = Server::start_at(&self.binary, site, &flags).map_err(|(error, _)| error)?;
+        let secure = Target::from(address).secure("localhost", authority.pem().as_bytes(), None)?;
+        Ok(Running { server, kind: self.kind, secure: Some(secure) })
     }
 
     fn args(&self, site: &Site) -> io::Result<Vec<String>> {
@@ -144,12 +170,20 @@ pub struct Running {
     /// The process and its place.
     pub server: Server,
     kind: Kind,
+    /// Its port for TLS, if it has one.
+    secure: Option<Target>,
 }
 
 impl Running {
     /// Where it is asked.
     pub fn target(&self) -> Target {
         self.server.client().into()
+    }
+
+    /// Like [`Running::prepare`], under TLS.
+    pub fn prepare_secure(&self, plan: Plan) -> io::Result<Prepared<'static>> {
+        let target = self.secure.as_ref().ok_or_else(|| io::Error::other("it has no port for TLS"))?;
+        with(plan, || Unary::open(target, &plan.workload))
     }
 
     /// Connects, whatever the server speaks; what comes back carries out `plan`.
@@ -174,5 +208,5 @@ fn fills(plan: &Plan) -> bool {
 
 fn with<C: Caller + 'static>(plan: Plan, open: impl Fn() -> io::Result<C>) -> io::Result<Prepared<'static>> {
     let connections = (0..plan.connections).map(|_| open()).collect::<io::Result<Vec<_>>>()?;
-    Ok(Box::new(move || run_with(connections, &plan, &mut |_| {})))
+    Ok(Box::new(move || run_with(connections, &plan, &mut |_| ControlFlow::Continue(()))))
 }

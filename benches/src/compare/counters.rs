@@ -1,4 +1,4 @@
-//! What the kernel counts while a scenario runs: the CPU time of a server or of all its members, what they write, flushes of
+//! What the kernel counts while a scenario runs: the CPU time of a server or of all its members, bytes and flushes of
 //! all disks, stolen time.
 
 use std::fs;
@@ -22,7 +22,7 @@ pub struct Counters {
 pub struct Spent {
     /// CPU time of the server, in microseconds.
     pub cpu_us: f64,
-    /// Bytes that the server gave to disks.
+    /// Bytes that disks were given. What the kernel counts for a process is whole folios that it made dirty, written or not.
     pub written: u64,
     /// Flushes that disks completed.
     pub flushes: u64,
@@ -33,15 +33,20 @@ pub struct Spent {
 /// USER_HZ, which /proc counts in; 100 on every Linux that runs here.
 const TICKS_PER_SECOND: f64 = 100.0;
 
+/// Fields of `/sys/block/*/stat`, from 0.
+const SECTORS_WRITTEN: usize = 6;
+const FLUSHES: usize = 15;
+/// There, whatever the disk has.
+const SECTOR_BYTES: u64 = 512;
+
 impl Counters {
     /// Reads them for `processes` together.
     pub fn read(processes: &[u32]) -> io::Result<Counters> {
         let (steal_ticks, all_ticks) = steal(&fs::read_to_string("/proc/stat")?);
         let of_one = |id| fs::read_to_string(format!("/proc/{id}/stat")).map(|stat| cpu_ticks(&stat));
         let cpu_ticks = processes.iter().map(of_one).sum::<io::Result<u64>>()?;
-        let written = |id| fs::read_to_string(format!("/proc/{id}/io")).map(|text| written(&text));
-        let written = processes.iter().map(written).sum::<io::Result<u64>>()?;
-        Ok(Counters { cpu_ticks, written, flushes: flushes()?, steal_ticks, all_ticks })
+        let (written, flushes) = (of_disks(SECTORS_WRITTEN)? * SECTOR_BYTES, of_disks(FLUSHES)?);
+        Ok(Counters { cpu_ticks, written, flushes, steal_ticks, all_ticks })
     }
 
     /// What was spent since `earlier`.
@@ -69,12 +74,6 @@ impl Spent {
     }
 }
 
-/// What a process gave to the storage layer, as `/proc/PID/io` has it.
-fn written(io: &str) -> u64 {
-    let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-    line.and_then(|number| number.parse().ok()).unwrap_or(0)
-}
-
 /// Fields utime and stime; the name before them may hold spaces, so count from its closing parenthesis.
 fn cpu_ticks(stat: &str) -> u64 {
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
@@ -88,12 +87,16 @@ fn steal(stat: &str) -> (u64, u64) {
     (ticks.get(7).copied().unwrap_or(0), ticks.iter().take(8).sum())
 }
 
-/// Field 16 of each block device: flush requests completed. Devices without the field count as 0.
-fn flushes() -> io::Result<u64> {
+/// The sum of a field over all disks; those without it count as 0. Volumes on top of them would count twice.
+fn of_disks(field: usize) -> io::Result<u64> {
     let mut sum = 0;
     for device in fs::read_dir("/sys/block")? {
-        let stat = fs::read_to_string(device?.path().join("stat")).unwrap_or_default();
-        sum += stat.split_whitespace().nth(15).and_then(|field| field.parse::<u64>().ok()).unwrap_or(0);
+        let device = device?.path();
+        if !device.join("device").exists() {
+            continue;
+        }
+        let stat = fs::read_to_string(device.join("stat")).unwrap_or_default();
+        sum += stat.split_whitespace().nth(field).and_then(|field| field.parse::<u64>().ok()).unwrap_or(0);
     }
     Ok(sum)
 }
@@ -105,7 +108,6 @@ mod tests {
     #[test]
     fn lines_of_proc_are_read() {
         assert_eq!(cpu_ticks("7 (a (b) c) S 1 2 3 4 5 6 7 8 9 10 30 12 0 0 20"), 42);
-        assert_eq!(written("wchar: 7\nwrite_bytes: 4096\ncancelled_write_bytes: 1\n"), 4096);
         assert_eq!(steal("cpu  1 2 3 4 5 6 7 8 0 0\ncpu0 1"), (8, 36));
         let id = std::process::id();
         let before = Counters::read(&[id]).unwrap();

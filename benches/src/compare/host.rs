@@ -15,6 +15,7 @@ pub fn facts(data: &Path) -> Vec<(&'static str, String)> {
         ("memory", field(&read("/proc/meminfo"), "MemTotal")),
         ("file system", format!("{kind} on {device}")),
         ("disks", disks()),
+        ("load average at the end", read("/proc/loadavg").split(' ').take(3).collect::<Vec<_>>().join(", ")),
     ]
 }
 

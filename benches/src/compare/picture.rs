@@ -31,13 +31,14 @@ const BARS_AT: i32 = 290;
 const BARS_LEN: f64 = 520.0;
 const FONT: &str = "sans-serif";
 /// Ours first.
-const COLORS: [RGBColor; 6] = [
+const COLORS: [RGBColor; 7] = [
     RGBColor(0, 107, 125),
     RGBColor(196, 104, 40),
     RGBColor(222, 165, 116),
     RGBColor(150, 150, 150),
     RGBColor(178, 42, 60),
     RGBColor(110, 88, 160),
+    RGBColor(96, 172, 184),
 ];
 
 type Drawn<T = ()> = Result<T, Box<dyn Error>>;

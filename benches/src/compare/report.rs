@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::contender::{Contender, Kind};
+use super::contender::{Contender, FLAGS, Kind};
 use super::results::{Figure, Results};
 use super::scenario::Options;
 use super::{goals, host, picture};
@@ -45,8 +45,12 @@ fn page(
             if *kind == Kind::ZooKeeper { "as installed".to_owned() } else { host::version(&binary.path) };
         text += &format!("- {}: {version} {}\n", binary.name, binary.flags.join(" "));
     }
+    text += &format!("- flags of all that speak etcd's API: {}\n", FLAGS.join(" "));
+    let arguments = std::env::args().skip(1).collect::<Vec<_>>();
+    text += &format!("- command: `cargo xtask bench {}`\n", arguments.join(" "));
     text += &format!(
-        "- {} rounds, {} s a scenario, {} random keys of 16 bytes, values of {} bytes; medians over the rounds\n",
+        "- {} rounds, {} s a scenario, {} random keys of 16 bytes, values of {} bytes; medians over the rounds, \
+         in brackets the least and the greatest\n",
         options.rounds,
         options.duration.as_secs_f64(),
         options.keys,
@@ -55,11 +59,16 @@ fn page(
     for picture in pictures {
         text += &format!("\n![{picture}]({picture})\n");
     }
-    let goals = goals::table(results);
+    let goals = goals::table(results, options.keys);
     if !goals.is_empty() {
         text += &format!("\n## Goals\n\n{goals}");
     }
-    text + &samples(results) + &numbers(results)
+    text += &(samples(results) + &numbers(results));
+    if !results.left_out.is_empty() {
+        text += "\n## Left out\n\n";
+        text.extend(results.left_out.iter().map(|(what, rounds)| format!("- {what} (rounds: {rounds})\n")));
+    }
+    text
 }
 
 /// A line for each kind of work and each server, with all its figures.
@@ -73,14 +82,13 @@ fn samples(results: &Results) -> String {
     text += &format!("\n|---|---|{}\n", "---:|".repeat(Figure::OF_SAMPLE.len()));
     for work in works {
         for server in results.servers() {
-            let median = |figure| results.median(server, work, figure);
-            if median(Figure::Rate).is_none() {
+            if results.median(server, work, Figure::Rate).is_none() {
                 continue;
             }
-            let cell =
-                |figure: Figure| median(figure).map_or_else(|| "-".to_owned(), |value| figure.text(value));
             text += &format!("| {work} | {server} |");
-            text.extend(Figure::OF_SAMPLE.map(|figure| format!(" {} |", cell(figure))));
+            text.extend(
+                Figure::OF_SAMPLE.map(|figure| format!(" {} |", cell(results, server, work, figure))),
+            );
             text.push('\n');
         }
     }
@@ -103,11 +111,19 @@ fn numbers(results: &Results) -> String {
     text += &format!("|---|---|{}\n", "---:|".repeat(servers.len()));
     for work in works {
         let Some(unit) = results.unit(work) else { continue };
-        let cell = |server: &&str| {
-            results.median(server, work, unit).map_or_else(|| "-".to_owned(), |value| unit.text(value))
-        };
-        let cells = servers.iter().map(cell).collect::<Vec<_>>();
+        let cells = servers.iter().map(|server| cell(results, server, work, unit)).collect::<Vec<_>>();
         text += &format!("| {work} | {} | {} |\n", unit.name(), cells.join(" | "));
     }
     text
+}
+
+/// A median, with its spread where people look first.
+fn cell(results: &Results, server: &str, work: &str, figure: Figure) -> String {
+    let Some(median) = results.median(server, work, figure) else { return "-".to_owned() };
+    match (figure, results.spread(server, work, figure)) {
+        (Figure::Rate | Figure::P99 | Figure::Alone(_), Some(spread)) => {
+            format!("{} ({spread})", figure.text(median))
+        }
+        _ => figure.text(median),
+    }
 }

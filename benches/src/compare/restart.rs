@@ -17,11 +17,8 @@ use super::contender::{Contender, FLAGS};
 use super::results::Results;
 use super::scenario::{Options, fill};
 
-/// The server may rest this long before its memory is read again, and before the puts that a kill leaves in the log:
-/// longer than it takes either server to bring its files up to date when nothing is asked (Kontiki: 5 s).
-const REST: Duration = Duration::from_secs(10);
 /// How long random keys are read after the restart, so that what a restart leaves for later is brought in.
-const READING: Duration = Duration::from_secs(5);
+const READING: Duration = Duration::from_secs(2);
 /// How long a first answer may take.
 const ANSWER_WITHIN: Duration = Duration::from_secs(120);
 /// How often a server that does not answer yet is asked.
@@ -31,19 +28,28 @@ const ASK_EVERY: Duration = Duration::from_millis(1);
 pub(super) const AFTER_SIGTERM: &str = "first read after SIGTERM";
 pub(super) const AFTER_KILL: &str = "first read after kill -9";
 
-/// One life of a store, with two restarts.
+/// One life of a store, with two restarts in each round.
 pub fn run_restarts(
     contender: &Contender,
     options: &Options,
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
-    let binary = &contender.binary;
     let running = contender.start()?;
     fill(&running, options)?;
-    let server = running.server;
-    thread::sleep(REST);
-    results.note("memory 10 s after the load", "MB", resident_mb(server.id())?);
+    let mut server = running.server;
+    for round in 1..=options.rounds {
+        results.turn(round, &contender.binary.name);
+        server = restart_twice(&contender.binary, server, options, results)?;
+    }
+    Ok(())
+}
 
+fn restart_twice(
+    binary: &Binary,
+    server: Server,
+    options: &Options,
+    results: &mut Results,
+) -> Result<Server, Box<dyn Error>> {
     let begun = Instant::now();
     let (status, site) = server.terminate()?;
     status.ok_or_else(|| io::Error::other(format!("{} did not end after SIGTERM", binary.name)))?;
@@ -53,12 +59,9 @@ pub fn run_restarts(
     let (server, first) = first_read(binary, site, options)?;
     results.note(AFTER_SIGTERM, "ms", ms(first));
     results.note("memory at that read", "MB", resident_mb(server.id())?);
-    thread::sleep(REST);
-    results.note("memory 10 s after the restart", "MB", resident_mb(server.id())?);
     read_all_over(&server, options)?;
-    results.note("memory after 5 s of random gets", "MB", resident_mb(server.id())?);
+    results.note("memory after 2 s of random gets", "MB", resident_mb(server.id())?);
 
-    thread::sleep(REST);
     let summary = load::run(&server.client().into(), &options.puts(options.tail))?;
     if summary.failures > 0 {
         return Err(format!("puts before the kill: {:?}", summary.failure).into());
@@ -73,7 +76,7 @@ pub fn run_restarts(
     if !is_cold {
         results.say("restarts", "from warm caches: it takes root to drop them");
     }
-    Ok(())
+    Ok(server)
 }
 
 /// Starts `binary` and asks for one key until it is there: the time from the start of the process.
@@ -133,12 +136,12 @@ fn resident_kib(status: &str) -> Option<u64> {
     line.trim().strip_suffix(" kB")?.parse().ok()
 }
 
-/// All files below `folder`, by length.
-fn files_mb(folder: &Path) -> io::Result<f64> {
+/// All files below `folder`, by length; those that go meanwhile have none.
+pub(super) fn files_mb(folder: &Path) -> io::Result<f64> {
     let mut bytes = 0.0;
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        let meta = entry.metadata()?;
+        let Ok(meta) = entry.metadata() else { continue };
         bytes += if meta.is_dir() { files_mb(&entry.path())? * 1e6 } else { meta.len() as f64 };
     }
     Ok(bytes / 1e6)

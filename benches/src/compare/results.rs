@@ -1,7 +1,10 @@
 //! All numbers in the order in which they came, and their medians over the rounds.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
+
+use load::Summary;
 
 /// What one scenario on one server in one round was like.
 #[derive(Clone, Copy, Debug, Default)]
@@ -84,6 +87,7 @@ impl Figure {
             Figure::Rate | Figure::Written => 0,
             Figure::P50 | Figure::P99 | Figure::P999 => 3,
             Figure::Cpu => 2,
+            Figure::Alone(_) if value.abs() < 1.0 => 2,
             Figure::Flushes => 4,
             Figure::Steal | Figure::Alone(_) => 1,
         };
@@ -92,6 +96,12 @@ impl Figure {
 }
 
 impl Sample {
+    /// The same with rate and latencies of a run.
+    pub(super) fn timed(self, summary: &Summary) -> Sample {
+        let latencies = Some([0.5, 0.99, 0.999].map(|quantile| summary.latencies.quantile(quantile)));
+        Sample { rate: summary.rate(), latencies, ..self }
+    }
+
     /// All that is known.
     fn figures(&self) -> Vec<(Figure, f64)> {
         let mut figures = vec![(Figure::Rate, self.rate)];
@@ -134,6 +144,8 @@ struct Row {
 #[derive(Debug, Default)]
 pub struct Results {
     rows: Vec<Row>,
+    /// What has no numbers and why, and in how many rounds.
+    pub(super) left_out: BTreeMap<String, usize>,
     round: usize,
     server: String,
 }
@@ -148,6 +160,17 @@ impl Results {
     pub fn add(&mut self, work: &str, sample: Sample) {
         self.say(work, &sample.to_string());
         sample.figures().into_iter().for_each(|(figure, value)| self.push(work, figure, value));
+    }
+
+    /// The same, or why it has no numbers.
+    pub fn take(&mut self, work: &str, measured: Result<Sample, &str>) {
+        match measured {
+            Ok(sample) => self.add(work, sample),
+            Err(why) => {
+                self.say(work, &format!("left out: {why}"));
+                *self.left_out.entry(format!("{}, {work}: {why}", self.server)).or_default() += 1;
+            }
+        }
     }
 
     /// A number of its own.
@@ -185,8 +208,20 @@ impl Results {
 
     /// Over the rounds.
     pub fn median(&self, server: &str, work: &str, figure: Figure) -> Option<f64> {
+        median(self.values(server, work, figure))
+    }
+
+    /// The least and the greatest of the rounds, as text; none of a single round.
+    pub fn spread(&self, server: &str, work: &str, figure: Figure) -> Option<String> {
+        let mut values = self.values(server, work, figure);
+        values.sort_by(f64::total_cmp);
+        let [least, .., greatest] = values[..] else { return None };
+        Some(format!("{} to {}", figure.text(least), figure.text(greatest)))
+    }
+
+    fn values(&self, server: &str, work: &str, figure: Figure) -> Vec<f64> {
         let is_one = |row: &&Row| row.server == server && row.work == work && row.figure == figure;
-        median(self.rows.iter().filter(is_one).map(|row| row.value).collect())
+        self.rows.iter().filter(is_one).map(|row| row.value).collect()
     }
 
     /// Every number of every round.
@@ -235,6 +270,7 @@ mod tests {
         assert_eq!(results.median("a", "put", Figure::Rate), Some(2.0));
         assert_eq!(results.median("b", "put", Figure::Rate), Some(20.0));
         assert_eq!(results.median("a", "memory", Figure::Alone("MB")), None);
+        assert_eq!(results.spread("b", "put", Figure::Rate).unwrap(), "10 to 30");
         assert_eq!(results.csv().lines().count(), 8);
     }
 }

@@ -3,22 +3,24 @@
 use std::error::Error;
 use std::fs;
 use std::io;
+use std::ops::ControlFlow;
 use std::process::Command;
+use std::thread;
 use std::time::Duration;
 
-use kontiki_tests::scratch::Scratch;
+use kontiki_tests::scratch::{Scratch, scratch_root};
 use kontiki_tests::server::Server;
 use kontiki_tests::wire::{Conn, Request, frame_message};
-use load::{Method, Pace, Plan, Summary, Workload, key_bytes};
+use load::{Method, Pace, Plan, Summary, Target, Workload, key_bytes, run_watched};
 
 use crate::streams::{
     Audience, Mix, MixPlan, ReadPlan, Reads, RenewalPlan, Renewals, WatchPlan, Watchers, read,
 };
 
-use super::clientv3;
-use super::contender::{Contender, Prepared, Running};
+use super::contender::{Contender, Prepared, Running, SUBJECT};
 use super::counters::Counters;
 use super::results::{Results, Sample};
+use super::{benchmark, clientv3};
 
 /// One scenario.
 #[derive(Clone, Copy, Debug)]
@@ -36,6 +38,8 @@ pub struct Scenario {
 enum Driver {
     /// Our generator, random keys, so many streams a connection.
     Closed(Method, usize),
+    /// The same under TLS.
+    Secure(Method, usize),
     /// Our generator, random keys, so many requests a second.
     Open(Method, u32),
     /// h2load, one key, so many streams a connection.
@@ -50,10 +54,12 @@ enum Driver {
     Mix(usize, Option<u32>),
     /// etcd's Go client, random keys, so many callers a connection.
     Go(Method, usize),
+    /// etcd's `benchmark`, one key, so many callers a connection.
+    Benchmark(Method, usize),
 }
 
-use Driver::{Closed, Go, H2load, Open, Read, Renew, Watch};
-use Method::{Get, Put, SerializableGet};
+use Driver::{Benchmark, Closed, Go, H2load, Open, Read, Renew, Secure, Watch};
+use Method::{Empty, Get, Put, SerializableGet, Txn};
 
 const fn scenario(name: &'static str, connections: usize, driver: Driver) -> Scenario {
     Scenario { name, connections, driver, for_all: false }
@@ -65,6 +71,7 @@ const fn for_all(name: &'static str, connections: usize, driver: Driver) -> Scen
 
 /// All of them; connections x streams, readers or callers. An operation is a call, or what stands before the comma.
 pub const SCENARIOS: &[Scenario] = &[
+    scenario(EMPTY_CALL, 1, Closed(Empty, 1)),
     for_all("put 1x1", 1, Closed(Put, 1)),
     scenario("put 10x10", 10, Closed(Put, 10)),
     scenario("put 70x4", 70, Closed(Put, 4)),
@@ -75,6 +82,9 @@ pub const SCENARIOS: &[Scenario] = &[
     for_all("put 1000x1", 1000, Closed(Put, 1)),
     scenario("put 10000x1", 10_000, Closed(Put, 1)),
     scenario("put 10x100 h2load, one key", 10, H2load(Put, 100)),
+    scenario("put 10x100 benchmark, one key", 10, Benchmark(Put, 100)),
+    scenario("put 10x100, TLS", 10, Secure(Put, 100)),
+    scenario("txn 10x100", 10, Closed(Txn, 100)),
     for_all("put at 1000/s", 10, Open(Put, 1_000)),
     for_all("put at 2000/s", 10, Open(Put, 2_000)),
     for_all("put at 5000/s", 10, Open(Put, 5_000)),
@@ -89,11 +99,14 @@ pub const SCENARIOS: &[Scenario] = &[
     for_all("get 10x100", 10, Closed(Get, 100)),
     scenario("serializable get 10x100", 10, Closed(SerializableGet, 100)),
     scenario("get 10x100 h2load, one key", 10, H2load(Get, 100)),
+    scenario("get 10x100 benchmark, one key", 10, Benchmark(Get, 100)),
+    scenario("get 10x100, TLS", 10, Secure(Get, 100)),
     scenario("count of all keys 1x1", 1, Read(Reads::Count, 1)),
     scenario("count of all keys 10x1", 10, Read(Reads::Count, 1)),
     scenario("page of 10 keys, 10x1", 10, Read(Reads::Pages(10), 1)),
     scenario("page of 500 keys, 1x1", 1, Read(Reads::Pages(500), 1)),
     scenario("page of 500 keys, 10x1", 10, Read(Reads::Pages(500), 1)),
+    scenario("page of 1000 keys, 10x1", 10, Read(Reads::Pages(1_000), 1)),
     scenario("page of 10000 keys, 10x1", 10, Read(Reads::Pages(10_000), 1)),
     scenario("Kubernetes mix 70x4", 70, Driver::Mix(4, None)),
     scenario("Kubernetes mix at 2000/s", 70, Driver::Mix(4, Some(2_000))),
@@ -120,8 +133,12 @@ pub struct Options {
     pub keys: u64,
     /// Bytes a value.
     pub value_len: usize,
-    /// Puts between the last rest and the kill before a restart.
+    /// Puts between a start and the kill before the next one.
     pub tail: u64,
+    /// Megabytes that a follower misses.
+    pub missed_mb: u64,
+    /// Minutes of a soak.
+    pub minutes: u64,
     /// Only scenarios whose name contains one of these; all if there is none.
     pub only: Vec<String>,
 }
@@ -142,13 +159,18 @@ impl Options {
         self.puts(self.keys)
     }
 
+    /// Puts at so many a second, for the time of a scenario.
+    pub(super) fn steady(&self, rate: f64, seed: u64) -> Plan {
+        Plan { pace: Pace::Open { rate }, duration: self.duration, requests: None, seed, ..self.filling() }
+    }
+
     /// So many puts, each key once if that is as many as there are keys.
     pub(super) fn puts(&self, requests: u64) -> Plan {
         Plan {
             workload: self.workload(Put),
             connections: 10,
             pace: Pace::Closed { streams: 100 },
-            duration: Duration::from_secs(600),
+            duration: ENDLESS,
             requests: Some(requests),
             seed: 0,
         }
@@ -158,28 +180,71 @@ impl Options {
 /// What reports call the filling of a store.
 pub(super) const LOAD: &str = "load 10x100, each key once";
 
-/// One life of a store: it is filled, and every scenario runs that is chosen and meant for it.
+/// What they call the two things that a lone put cannot do without.
+pub(super) const EMPTY_CALL: &str = "empty call 1x1";
+pub(super) const DISK: &str = "the disk alone, O_DSYNC write, p50";
+
+/// Every store is filled, once; then in each round each has its turn at the scenarios that are chosen and meant for it. The
+/// others stand still meanwhile, so that what they have put off is nobody's cost but their own.
 pub fn run_scenarios(
-    contender: &Contender,
+    contenders: &[Contender],
     options: &Options,
-    round: usize,
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
-    let is_wanted = |it: &&Scenario| options.is_chosen(it.name) && (it.for_all || !contender.briefly);
-    let wanted = SCENARIOS.iter().filter(is_wanted).collect::<Vec<_>>();
-    if wanted.is_empty() {
-        return Ok(());
+    let mut stores = Vec::new();
+    for contender in contenders {
+        let is_wanted = |it: &&Scenario| options.is_chosen(it.name) && (it.for_all || !contender.briefly);
+        let wanted = SCENARIOS.iter().filter(is_wanted).collect::<Vec<_>>();
+        if !wanted.is_empty() {
+            results.turn(1, &contender.binary.name);
+            let running = contender.start_with_tls()?;
+            results.add(LOAD, fill(&running, options)?);
+            running.server.pause(true)?;
+            stores.push((&contender.binary.name, running, wanted));
+        }
     }
-    let running = contender.start()?;
-    results.add(LOAD, fill(&running, options)?);
-    for scenario in wanted {
-        match measure(&running, scenario, options, round as u64)? {
-            Ok(sample) => results.add(scenario.name, sample),
-            Err(missing) => results.say(scenario.name, &format!("left out: {missing}")),
+    for round in 1..=options.rounds {
+        for (name, running, wanted) in &stores {
+            results.turn(round, name);
+            if *name == SUBJECT {
+                let disk = tuning::disk::measure(&scratch_root(), options.duration)?;
+                results.note(DISK, "us", disk.alone.per_mille(500).as_secs_f64() * 1e6);
+            }
+            running.server.pause(false)?;
+            // Each has keys of its own: gets of just those that were put last would find them all at hand.
+            for (seed, scenario) in ((round as u64) << 8..).zip(wanted) {
+                results.take(scenario.name, measure(running, scenario, options, seed)?);
+            }
+            running.server.pause(true)?;
         }
     }
     Ok(())
 }
+
+/// Puts by `plan` for as long as `work` takes; what that gives comes with their numbers.
+pub(super) fn beside<T: Send>(
+    processes: &[u32],
+    name: &str,
+    target: &Target,
+    plan: Plan,
+    work: impl FnOnce() -> T + Send,
+) -> io::Result<(Measured, T)> {
+    let plan = Plan { duration: ENDLESS, ..plan };
+    thread::scope(|scope| {
+        let work = scope.spawn(work);
+        let mut until_done =
+            |_| if work.is_finished() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+        let measured = counted(processes, name, || run_watched(target, &plan, &mut until_done))?;
+        // A server that did not keep up has no numbers, but no peace for its work either.
+        while !work.is_finished() {
+            run_watched(target, &plan, &mut until_done)?;
+        }
+        Ok((measured, work.join().expect("it only asks and waits")))
+    })
+}
+
+/// Of runs that something else ends.
+const ENDLESS: Duration = Duration::from_secs(3600);
 
 /// Puts every key once, in no order.
 pub(super) fn fill(running: &Running, options: &Options) -> io::Result<Sample> {
@@ -199,26 +264,30 @@ pub(super) fn fill(running: &Running, options: &Options) -> io::Result<Sample> {
 pub(super) type Measured = Result<Sample, &'static str>;
 
 /// One run.
-fn measure(running: &Running, scenario: &Scenario, options: &Options, round: u64) -> io::Result<Measured> {
+fn measure(running: &Running, scenario: &Scenario, options: &Options, seed: u64) -> io::Result<Measured> {
     let Options { keys, value_len, duration, .. } = *options;
     let Scenario { name, connections, driver, .. } = *scenario;
     let (server, target) = (&running.server, &running.target());
     let calls = |method, pace| {
         let workload = options.workload(method);
-        running.prepare(Plan { workload, connections, pace, duration, requests: None, seed: round })
+        Plan { workload, connections, pace, duration, requests: None, seed }
     };
     // Connections, and what else must be there first, are not counted.
     let run: Prepared<'_> = match driver {
-        Closed(method, streams) => calls(method, Pace::Closed { streams })?,
-        Open(method, rate) => calls(method, Pace::Open { rate: f64::from(rate) })?,
+        Closed(method, streams) => running.prepare(calls(method, Pace::Closed { streams }))?,
+        Secure(method, streams) => running.prepare_secure(calls(method, Pace::Closed { streams }))?,
+        Open(method, rate) => running.prepare(calls(method, Pace::Open { rate: f64::from(rate) }))?,
+        Benchmark(method, callers) => {
+            return benchmark::measure(server, method, connections, callers, options);
+        }
         H2load(method, streams) => {
             return h2load(server, scenario, &options.workload(method), streams, options);
         }
         Go(method, callers) => {
-            return clientv3::measure(server, method, connections, callers, options, round);
+            return clientv3::measure(server, method, connections, callers, options, seed);
         }
         Read(reads, readers) => {
-            let plan = ReadPlan { reads, keys, connections, readers, duration, seed: round };
+            let plan = ReadPlan { reads, keys, connections, readers, duration, seed };
             Box::new(move || read(target, &plan))
         }
         Driver::Mix(clients, rate) => {
@@ -226,7 +295,7 @@ fn measure(running: &Running, scenario: &Scenario, options: &Options, round: u64
                 Some(rate) => Pace::Open { rate: f64::from(rate) },
                 None => Pace::Closed { streams: clients },
             };
-            let mix = Mix::open(target, &MixPlan { connections, clients, pace, duration, seed: round })?;
+            let mix = Mix::open(target, &MixPlan { connections, clients, pace, duration, seed })?;
             Box::new(move || mix.run())
         }
         Watch(watchers, audience, puts) => {
@@ -249,7 +318,7 @@ pub(super) fn counted(
     run: impl FnOnce() -> io::Result<Summary>,
 ) -> io::Result<Measured> {
     let before = Counters::read(processes)?;
-    let mut summary = run().map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))?;
+    let summary = run().map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))?;
     let spent = Counters::read(processes)?.since(&before);
     // An overloaded server may say so.
     let is_refused = |failure: &String| failure.contains("too many requests");
@@ -259,8 +328,7 @@ pub(super) fn counted(
     if summary.failures > 0 {
         return Err(io::Error::other(format!("{name}: {} failed: {:?}", summary.failures, summary.failure)));
     }
-    let latencies = Some([0.5, 0.99, 0.999].map(|quantile| summary.latencies.quantile(quantile)));
-    Ok(Ok(Sample { rate: summary.rate(), latencies, ..spent.by(summary.operations) }))
+    Ok(Ok(spent.by(summary.operations).timed(&summary)))
 }
 
 /// What is said where it is not installed.

@@ -39,6 +39,7 @@ impl Jute {
             Method::Put if fills => CREATE,
             Method::Put => SET_DATA,
             Method::Get | Method::SerializableGet => GET_DATA,
+            Method::Txn | Method::Empty => unreachable!("only servers of etcd's API are asked for that"),
         };
         Jute { operation, value_len: workload.value_len, requests: 0 }
     }

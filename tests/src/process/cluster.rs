@@ -7,8 +7,8 @@
 /// What happens to members.
 mod faults;
 
-/// A disk that can be full, or slow.
-mod disk;
+// A disk that can be full, or slow.
+pub mod disk;
 
 /// Clients, and what they were told.
 mod load;

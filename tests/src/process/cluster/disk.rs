@@ -31,7 +31,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Makes one and mounts it at `dir`. Only for a program whose mounts are its own.
+    /// Makes one and mounts it at `dir`. A program that is killed leaves it there, unless its mounts are its own.
     pub fn mount(dir: &Path) -> io::Result<Disk> {
         let image = dir.with_extension("img");
         File::create(&image)?.set_len(SIZE_BYTES)?;
