@@ -54,9 +54,9 @@ fn must_refuse(mut server: Server, why: &str) -> Result<(), Failure> {
     while server.is_running() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(20));
     }
-    let log = server.log();
-    ensure(!server.is_running() && log.iter().any(|line| line.contains(why)), || {
-        format!("a server should have ended with {why:?}: {log:?}")
+    // Its last line may still be in the pipe.
+    ensure(!server.is_running() && server.wait_for_line(why, REFUSED_WITHIN), || {
+        format!("a server should have ended with {why:?}: {:?}", server.log())
     })
 }
 
