@@ -77,24 +77,25 @@ impl Unary {
                 }
                 self.finish(frame.stream, done);
             }
-            kind::RST_STREAM => {
+            // Behind a whole answer it only says that no more of the request is needed (RFC 9113 §8.1).
+            kind::RST_STREAM if self.finish(frame.stream, done) => {
                 self.fail(format!("RST_STREAM {:?}", frame.payload));
-                self.finish(frame.stream, done);
             }
             _ => {}
         }
     }
 
-    fn finish(&mut self, stream: u32, done: &mut dyn FnMut(Instant)) {
+    /// False if the stream was over before.
+    fn finish(&mut self, stream: u32, done: &mut dyn FnMut(Instant)) -> bool {
         let slot = (stream.wrapping_sub(self.oldest) / 2) as usize;
-        if let Some(due) = self.due.get_mut(slot).and_then(Option::take) {
-            self.under_way -= 1;
-            done(due);
-        }
+        let Some(due) = self.due.get_mut(slot).and_then(Option::take) else { return false };
+        self.under_way -= 1;
+        done(due);
         while let Some(None) = self.due.front() {
             self.due.pop_front();
             self.oldest += 2;
         }
+        true
     }
 
     fn fail(&mut self, failure: String) {
