@@ -37,6 +37,7 @@ use crate::lobby::{self, Core, Lobby};
 use crate::logging::Logger;
 use crate::metrics::{Metrics, Snapshot};
 use crate::node::{Node, TICK_MAX, TICK_MIN};
+use crate::rota::Rota;
 use crate::runtime::{Runtime, Stream};
 use crate::tls::{self, Door, Ends, Files, Kind};
 use crate::wake::yield_once;
@@ -145,6 +146,8 @@ pub struct Parts {
     pub slow: (Duration, Duration),
     /// Where it listens, and what is served there.
     pub listeners: Vec<(listen::Listener, Port)>,
+    /// When it takes connections there.
+    pub rota: Rota,
     /// For those of them that speak TLS.
     pub tls: Option<(Files, Ends)>,
 }
@@ -232,6 +235,7 @@ pub struct Branch {
     lobby: Lobby<Outpost>,
     shared: Arc<Shared>,
     home: Home,
+    rota: Rota,
     /// The newest last.
     links: RefCell<Vec<Rc<Link>>>,
 }
@@ -256,6 +260,11 @@ impl Deref for Branch {
 
 impl Core for Branch {
     type Member = Outpost;
+
+    async fn wait_to_accept(&self) {
+        self.rota.report(Instant::now(), self.guests.count());
+        self.rota.wait().await;
+    }
 
     async fn serve_other(self: &Rc<Branch>, caller: Caller) -> io::Result<()> {
         let Caller { stream, remote, port, head, guest, .. } = caller;
@@ -287,13 +296,14 @@ impl Core for Branch {
 }
 
 async fn serve(parts: Parts, outpost: Outpost, shared: Arc<Shared>, home: Home) {
-    let Parts { runtime, front, log, metrics, clients_max, gateway_len_max, slow, listeners, tls } = parts;
+    let Parts { runtime, front, log, metrics, clients_max, gateway_len_max, slow, listeners, rota, tls } =
+        parts;
     let front = Front::new(front);
     let (door, _) = tls::open(runtime, &log, Kind::Client, tls);
     let metrics = Metrics::new(metrics, Snapshot::default());
     let lobby = Lobby::new(runtime, outpost, front, log, metrics, clients_max, gateway_len_max);
     lobby.warn_of_slow(slow.0, slow.1);
-    let branch = Rc::new(Branch { lobby, shared, home, links: RefCell::default() });
+    let branch = Rc::new(Branch { lobby, shared, home, rota, links: RefCell::default() });
     branch.open_link(&mut branch.cores.borrow_mut().front);
     runtime.spawn_local(Rc::clone(&branch).run_turns());
     runtime.spawn_local(Rc::clone(&branch).run_clock());
@@ -368,6 +378,7 @@ impl Branch {
             self.shared.beat.fetch_add(1, Ordering::Relaxed);
             let now = Instant::now();
             self.expire_connections(now);
+            self.rota.report(now, self.guests.count());
             if now >= counted + COUNTS_AFTER {
                 counted = now;
                 self.update_counts();

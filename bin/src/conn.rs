@@ -87,6 +87,7 @@ pub struct Conn {
 /// Accepts connections until the process ends. They come in through `door`.
 pub async fn accept<C: Core>(core: Rc<C>, listener: Listener, door: Door, port: Rc<Port>) {
     loop {
+        core.wait_to_accept().await;
         match listener.accept().await {
             Ok(stream) if core.draining.get() => drop(stream),
             Ok(stream) => {

@@ -64,6 +64,11 @@ impl Guests {
         })
     }
 
+    /// How many places are taken.
+    pub fn count(&self) -> u64 {
+        self.connection_count.get()
+    }
+
     /// Places for both ends of a pair of sockets.
     pub fn pair(self: &Rc<Guests>) -> Option<(Place, Place)> {
         self.place(true).zip(self.place(true))

@@ -63,6 +63,9 @@ pub mod node;
 // Other cores.
 mod branch;
 
+// Which of them takes the next connection.
+pub mod rota;
+
 // Lines about clients that a limit turned away.
 mod complaints;
 

@@ -54,6 +54,11 @@ pub trait Core: Deref<Target = Lobby<Self::Member>> + 'static {
     /// What it has of the member.
     type Member: Host;
 
+    /// Waits until this core should take another connection.
+    fn wait_to_accept(&self) -> impl Future<Output = ()> {
+        async {}
+    }
+
     /// Serves a connection that speaks no gRPC, to its end.
     fn serve_other(self: &Rc<Self>, caller: Caller) -> impl Future<Output = io::Result<()>>;
 

@@ -66,6 +66,7 @@ use crate::metrics::{self, Metrics};
 use crate::node::{Node, Parts, Verdict};
 use crate::notify::{self, State};
 use crate::pulse::{self, Beat};
+use crate::rota::Rota;
 use crate::runtime::Runtime;
 use crate::signals::{Signal, Signals};
 use crate::tls::{self, Door, Ends, Files, Kind};
@@ -479,7 +480,7 @@ async fn serve(config: &Config, log: Logger, signals: &Signals, prepared: Prepar
     let client_addresses = if executors > 1 {
         let addresses =
             prepared.listeners.iter().map(|bound| (bound.address.clone(), bound.is_secure)).collect();
-        let part = |listeners| branch::Parts {
+        let part = |listeners, rota| branch::Parts {
             runtime,
             front: front_config(config, prepared.jwt.clone()),
             log: log.clone(),
@@ -488,10 +489,12 @@ async fn serve(config: &Config, log: Logger, signals: &Signals, prepared: Prepar
             gateway_len_max: gateway_len_max(config),
             slow,
             listeners,
+            rota,
             tls: prepared.client_tls.clone(),
         };
-        for listeners in share(prepared.listeners, executors - 1, client_port, &mut names)? {
-            let parts = part(listeners);
+        let shares = share(prepared.listeners, executors - 1, client_port, &mut names)?;
+        for (listeners, rota) in shares.into_iter().zip(Rota::of(executors - 1, Instant::now())) {
+            let parts = part(listeners, rota);
             runtime.spawn_local(branch::start_when_ready(Rc::clone(&node), parts));
         }
         log.info("clients have cores of their own", &[("count", &(executors as u64 - 1))]);

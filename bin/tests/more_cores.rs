@@ -95,3 +95,19 @@ fn clients_on_other_cores_are_served_like_all() {
     kill_process(Pid::from_child(&server.process), Signal::TERM).unwrap();
     assert_eq!(server.process.wait().unwrap().signal(), Some(15));
 }
+
+/// Clients that came one after the other were all served by one of the cores.
+#[test]
+fn connections_are_spread_over_the_cores() {
+    let server = Server::start();
+    server.bench("get");
+    server.bench("get");
+    let threads = std::fs::read_dir(format!("/proc/{}/task", server.process.id())).unwrap();
+    let user_ticks = |thread: std::fs::DirEntry| {
+        let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
+        stat.split_once("(front)")?.1.split_whitespace().nth(11)?.parse::<u64>().ok()
+    };
+    let mut ticks: Vec<u64> = threads.flatten().filter_map(user_ticks).collect();
+    ticks.sort_unstable();
+    assert!(matches!(ticks[..], [.., second, first] if second * 8 >= first), "{ticks:?}");
+}
