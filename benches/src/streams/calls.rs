@@ -133,7 +133,8 @@ impl Calls {
                 let verdict = self.trailers.check(frame.payload);
                 self.end(frame.stream, verdict);
             }
-            kind::RST_STREAM => {
+            // Behind a whole answer it only says that no more of the request is needed (RFC 9113 §8.1).
+            kind::RST_STREAM if self.open.contains_key(&frame.stream) => {
                 self.end(frame.stream, Err(format!("RST_STREAM {:?}", frame.payload)));
             }
             kind::SETTINGS if frame.flags & kind::ACK == 0 => {
