@@ -265,8 +265,7 @@ impl Node {
     /// Decides whether long reads stand back in this turn: those that the last one `left_over`, and who comes after them.
     fn settle_precedence(&self, now: Instant, left_over: bool) {
         let cores = self.cores.borrow();
-        let has_long_reads =
-            left_over && (cores.has_line() || cores.front.has_slices() || !self.unpeeked.borrow().is_empty());
+        let has_long_reads = left_over && cores.front.has_long_reads();
         let writes = if has_long_reads { cores.replica.pending() } else { 0 };
         self.slice.set(self.precedence.borrow_mut().slice(now, writes));
     }

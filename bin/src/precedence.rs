@@ -26,11 +26,13 @@ pub(crate) struct Precedence {
     /// They have been waiting since then.
     is_given: bool,
     brief_until: Instant,
+    /// There were many writes at once, and it is not given before this.
+    crowded_until: Instant,
 }
 
 impl Precedence {
     pub fn new(now: Instant) -> Precedence {
-        Precedence { left: SAVED_MAX, as_of: now, is_given: false, brief_until: now }
+        Precedence { left: SAVED_MAX, as_of: now, is_given: false, brief_until: now, crowded_until: now }
     }
 
     /// What they get from `now` to the next call, with so many `writes` under way.
@@ -40,7 +42,10 @@ impl Precedence {
             true => (self.left.saturating_sub(passed), Duration::ZERO),
             false => ((self.left + passed / WORK_PER_PAUSE).min(SAVED_MAX), WORTHWHILE),
         };
-        (self.left, self.is_given) = (left, (1..=WRITES_MAX).contains(&writes) && left > needed);
+        if writes > WRITES_MAX {
+            self.crowded_until = now + CROWD_REMEMBERED;
+        }
+        (self.left, self.is_given) = (left, writes > 0 && now >= self.crowded_until && left > needed);
         if self.is_given {
             self.brief_until = now + REMEMBERED;
             return Slice::None;
@@ -69,6 +74,9 @@ const REMEMBERED: Duration = Duration::from_millis(20);
 /// With more there is always one under way, and the core has better things to do than to wait.
 const WRITES_MAX: usize = 4;
 
+/// A crowd has moments with few writes, too. Waiting in each cost the Kubernetes mix two fifths of its rate.
+const CROWD_REMEMBERED: Duration = Duration::from_millis(250);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -89,5 +97,10 @@ mod tests {
         assert_eq!(given(|turn| usize::from(turn % 20 < 5)), 2_500);
         assert!((3_000..4_000).contains(&given(|_| 1)));
         assert_eq!([given(|_| 0), given(|_| WRITES_MAX + 1)], [0, 0]);
+        assert_eq!(
+            given(|turn| if turn % 1_000 == 0 { WRITES_MAX + 1 } else { 1 }),
+            0,
+            "a crowd's calm moments"
+        );
     }
 }

@@ -96,6 +96,11 @@ impl<B: Backend> Records for Stored<'_, B> {
 }
 
 impl Front {
+    /// Whether reads are under way that take several turns. Watchers make none: what they are told is as urgent as a write.
+    pub fn has_long_reads(&self) -> bool {
+        !self.answers.is_empty() || self.tasks.iter().any(|task| !matches!(task.work, Work::Resume))
+    }
+
     /// Runs a few slices, of each read in turn.
     pub fn run_slices(&mut self, now: Instant, backend: &mut impl Backend) -> Result<(), Fatal> {
         self.stream_budget = STREAM_BUDGET;
