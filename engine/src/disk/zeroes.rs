@@ -11,7 +11,7 @@
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
@@ -20,6 +20,10 @@ use super::writeback::Paced;
 
 /// Written at a time: the next flush of the log waits for as much.
 const PIECE: usize = 128 << 10;
+
+/// After one that was `SLOW`: on a busy or distant disk short ones would not stay ahead of the log.
+const LONG_PIECE: usize = 512 << 10;
+const SLOW: Duration = Duration::from_millis(1);
 
 /// Left to others after each.
 const PAUSE: Duration = Duration::from_micros(300);
@@ -39,15 +43,18 @@ pub(super) fn write(handle: &Paced, len: u64) -> io::Result<()> {
 }
 
 fn write_pieces(handle: &Paced, len: u64) -> io::Result<()> {
-    let buffer = vec![0; PIECE + BLOCK_SIZE];
+    let buffer = vec![0; LONG_PIECE + BLOCK_SIZE];
     let aligned = &buffer[buffer.as_ptr().align_offset(BLOCK_SIZE)..];
-    for at in (0..len).step_by(PIECE) {
+    let (mut at, mut piece_len) = (0, PIECE);
+    while at < len {
         if at > 0 {
             thread::sleep(PAUSE);
         }
-        let piece = &aligned[..(len - at).min(PIECE as u64) as usize];
+        let (piece, begun) = (&aligned[..(len - at).min(piece_len as u64) as usize], Instant::now());
         handle.file.write_all_at(piece, at)?;
         handle.on_written(piece.len())?;
+        at += piece.len() as u64;
+        piece_len = if begun.elapsed() > SLOW { LONG_PIECE } else { PIECE };
     }
     Ok(())
 }

@@ -23,11 +23,12 @@ const LAYERS: [Layer; 6] = [
 
 /// The drivers: short loops that own the executor, sockets, files and the clock, and feed the cores. No wall stands
 /// in them. A new one is added here on purpose.
-const DRIVERS: [&str; 18] = [
+const DRIVERS: [&str; 19] = [
     "engine/src/disk/dma.rs",
     "engine/src/disk/file.rs",
     "engine/src/disk/peek.rs",
     "engine/src/disk/thread.rs",
+    "engine/src/disk/zeroes.rs",
     "net/src/listen.rs",
     "net/src/dial.rs",
     "bin/src/runtime/ring.rs",
