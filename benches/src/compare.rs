@@ -73,9 +73,11 @@ pub fn run_all(
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
     for part in parts {
-        let mut by_turns = |rounds, run: Turn<'_>| {
+        let mut by_turns = |rounds, run: Turn<'_>| -> Result<(), Box<dyn Error>> {
             for round in 1..=rounds {
-                for contender in contenders.iter().filter(|contender| !contender.briefly) {
+                for contender in
+                    contenders.iter().filter(|contender| *part == Part::Work || !contender.briefly)
+                {
                     results.turn(round, &contender.binary.name);
                     run(contender, round, results)?;
                 }
@@ -83,6 +85,9 @@ pub fn run_all(
             Ok(())
         };
         match part {
+            Part::Work => by_turns(options.rounds, &|it, round, results| {
+                scenario::run_scenarios(it, options, round, results)
+            }),
             Part::Rest => by_turns(options.rounds, &|it, _, results| rest::run_rest(it, options, results)),
             Part::Upkeep => by_turns(options.rounds, &|it, round, results| {
                 upkeep::run_upkeep(it, options, round, results)
@@ -94,7 +99,6 @@ pub fn run_all(
             // These have all their rounds in one life of a store.
             Part::Restart => by_turns(1, &|it, _, results| restart::run_restarts(it, options, results)),
             Part::Soak => by_turns(1, &|it, _, results| soak::run_soak(it, options, results)),
-            Part::Work => scenario::run_scenarios(contenders, options, results),
         }?;
     }
     Ok(())

@@ -175,7 +175,8 @@ impl Cluster {
 
     /// SIGSTOP or SIGCONT.
     pub fn pause(&self, at: usize, paused: bool) -> io::Result<()> {
-        self.members[at].process.as_ref().map_or(Ok(()), |process| process.pause(paused))
+        let signal = if paused { Signal::STOP } else { Signal::CONT };
+        self.members[at].process.as_ref().map_or(Ok(()), |process| process.signal(signal))
     }
 
     /// What a member says of itself, if it does so soon.

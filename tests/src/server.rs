@@ -272,11 +272,6 @@ impl Server {
         Ok(Server { process: binary.spawn(args)?, site })
     }
 
-    /// SIGSTOP or SIGCONT.
-    pub fn pause(&self, paused: bool) -> io::Result<()> {
-        self.process.pause(paused)
-    }
-
     /// kill -9, then `binary` again on the same data and ports.
     pub fn kill_and_restart(&mut self, binary: &Binary) -> Result<(), StartError> {
         self.process.kill()?;

@@ -184,38 +184,35 @@ pub(super) const LOAD: &str = "load 10x100, each key once";
 pub(super) const EMPTY_CALL: &str = "empty call 1x1";
 pub(super) const DISK: &str = "the disk alone, O_DSYNC write, p50";
 
-/// Every store is filled, once; then in each round each has its turn at the scenarios that are chosen and meant for it. The
-/// others stand still meanwhile, so that what they have put off is nobody's cost but their own.
+/// One life of a store: it is filled, and every scenario runs that is chosen and meant for it.
 pub fn run_scenarios(
-    contenders: &[Contender],
+    contender: &Contender,
     options: &Options,
+    round: usize,
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
-    let mut stores = Vec::new();
-    for contender in contenders {
-        let is_wanted = |it: &&Scenario| options.is_chosen(it.name) && (it.for_all || !contender.briefly);
-        let wanted = SCENARIOS.iter().filter(is_wanted).collect::<Vec<_>>();
-        if !wanted.is_empty() {
-            results.turn(1, &contender.binary.name);
-            let running = contender.start_with_tls()?;
-            results.add(LOAD, fill(&running, options)?);
-            running.server.pause(true)?;
-            stores.push((&contender.binary.name, running, wanted));
-        }
+    let is_wanted = |it: &&Scenario| options.is_chosen(it.name) && (it.for_all || !contender.briefly);
+    let wanted = SCENARIOS.iter().filter(is_wanted).collect::<Vec<_>>();
+    if wanted.is_empty() {
+        return Ok(());
     }
-    for round in 1..=options.rounds {
-        for (name, running, wanted) in &stores {
-            results.turn(round, name);
-            if *name == SUBJECT {
-                let disk = tuning::disk::measure(&scratch_root(), options.duration)?;
-                results.note(DISK, "us", disk.alone.per_mille(500).as_secs_f64() * 1e6);
+    let running = contender.start_with_tls()?;
+    if contender.binary.name == SUBJECT {
+        let disk = tuning::disk::measure(&scratch_root(), options.duration)?;
+        results.note(DISK, "us", disk.alone.per_mille(500).as_secs_f64() * 1e6);
+    }
+    results.add(LOAD, fill(&running, options)?);
+    // Each has keys of its own: gets of just those that were put last would find them all at hand.
+    for (seed, scenario) in ((round as u64) << 8..).zip(wanted) {
+        match measure(&running, scenario, options, seed) {
+            Ok(measured) => results.take(scenario.name, measured),
+            // The report says so; a rival's failure need not cost all other rounds.
+            Err(error) if contender.binary.name != SUBJECT => {
+                results.take(scenario.name, Err(&error.to_string()))
             }
-            running.server.pause(false)?;
-            // Each has keys of its own: gets of just those that were put last would find them all at hand.
-            for (seed, scenario) in ((round as u64) << 8..).zip(wanted) {
-                results.take(scenario.name, measure(running, scenario, options, seed)?);
+            Err(error) => {
+                return Err(format!("{error}; it said last: {:?}", running.server.log().last()).into());
             }
-            running.server.pause(true)?;
         }
     }
     Ok(())

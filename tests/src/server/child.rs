@@ -56,11 +56,6 @@ impl Process {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 
-    /// SIGSTOP or SIGCONT.
-    pub fn pause(&self, paused: bool) -> io::Result<()> {
-        self.signal(if paused { Signal::STOP } else { Signal::CONT })
-    }
-
     /// Waits until it serves, at most `limit`.
     pub fn wait_ready(&mut self, limit: Duration) -> Result<(), StartError> {
         let deadline = Instant::now() + limit;
