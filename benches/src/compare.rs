@@ -73,36 +73,22 @@ pub fn run_all(
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
     for part in parts {
-        let mut by_turns = |rounds, run: Turn<'_>| -> Result<(), Box<dyn Error>> {
-            for round in 1..=rounds {
-                for contender in
-                    contenders.iter().filter(|contender| *part == Part::Work || !contender.briefly)
-                {
-                    results.turn(round, &contender.binary.name);
-                    run(contender, round, results)?;
-                }
+        // These two have all their rounds in one life of a store.
+        let lives = if matches!(part, Part::Restart | Part::Soak) { 1 } else { options.rounds };
+        for round in 1..=lives {
+            for contender in contenders.iter().filter(|contender| *part == Part::Work || !contender.briefly) {
+                results.turn(round, &contender.binary.name);
+                match part {
+                    Part::Work => scenario::run_scenarios(contender, options, round, results),
+                    Part::Rest => rest::run_rest(contender, options, results),
+                    Part::Restart => restart::run_restarts(contender, options, results),
+                    Part::Upkeep => upkeep::run_upkeep(contender, options, round, results),
+                    Part::Cluster => cluster::run_cluster(contender, options, round, results),
+                    Part::Slow => slow::run_slow(contender, options, results),
+                    Part::Soak => soak::run_soak(contender, options, results),
+                }?;
             }
-            Ok(())
-        };
-        match part {
-            Part::Work => by_turns(options.rounds, &|it, round, results| {
-                scenario::run_scenarios(it, options, round, results)
-            }),
-            Part::Rest => by_turns(options.rounds, &|it, _, results| rest::run_rest(it, options, results)),
-            Part::Upkeep => by_turns(options.rounds, &|it, round, results| {
-                upkeep::run_upkeep(it, options, round, results)
-            }),
-            Part::Cluster => by_turns(options.rounds, &|it, round, results| {
-                cluster::run_cluster(it, options, round, results)
-            }),
-            Part::Slow => by_turns(options.rounds, &|it, _, results| slow::run_slow(it, options, results)),
-            // These have all their rounds in one life of a store.
-            Part::Restart => by_turns(1, &|it, _, results| restart::run_restarts(it, options, results)),
-            Part::Soak => by_turns(1, &|it, _, results| soak::run_soak(it, options, results)),
-        }?;
+        }
     }
     Ok(())
 }
-
-/// What a part does with one contender in one round.
-type Turn<'a> = &'a dyn Fn(&Contender, usize, &mut Results) -> Result<(), Box<dyn Error>>;

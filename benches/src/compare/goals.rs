@@ -176,9 +176,10 @@ mod tests {
     #[test]
     fn goals_name_work_that_is_done() {
         let known = SCENARIOS.iter().map(|scenario| scenario.name).collect::<Vec<_>>();
-        for goal in GOALS.iter().filter(|goal| !matches!(goal.figure, Figure::Alone(_))) {
+        for goal in GOALS.iter().filter(|goal| goal.figure != Figure::Alone("MB")) {
             let is_elsewhere = goal.work.starts_with("3 members: ")
-                || [CHECKPOINT, SNAPSHOT, RECLAIM, THIRDS[2].puts].contains(&goal.work);
+                || [CHECKPOINT, SNAPSHOT, RECLAIM, IDLE_CPU, THIRDS[2].puts, THIRDS[2].descriptors]
+                    .contains(&goal.work);
             assert!(is_elsewhere || known.contains(&goal.work), "{}", goal.work);
         }
     }
