@@ -74,6 +74,9 @@ const PEEK_LEN_MAX: usize = 64 << 10;
 /// Another member may take so long to lead when this one ends.
 const HAND_OVER_MAX: Duration = Duration::from_secs(1);
 
+/// A member that cannot publish itself in this time serves all the same: what a full disk needs is a client that deletes.
+const PUBLISH_MAX: Duration = Duration::from_secs(5);
+
 /// The state core.
 pub struct Node {
     lobby: Lobby<Replica>,
@@ -640,9 +643,14 @@ impl Node {
         read.outcome.take().expect("set before the bell")
     }
 
-    /// Waits until all that was committed before this start has taken effect here.
+    /// Waits until all that was committed before this start has taken effect here, and the list of members has this one's
+    /// URLs: clients take their endpoints from it.
     pub(crate) async fn catch_up(&self) {
         while self.read_outside().await.is_err() {
+            self.runtime.sleep(Duration::from_millis(1)).await;
+        }
+        let begun = Instant::now();
+        while !self.cores.borrow().replica.is_self_published() && begun.elapsed() < PUBLISH_MAX {
             self.runtime.sleep(Duration::from_millis(1)).await;
         }
         self.has_caught_up.set(true);

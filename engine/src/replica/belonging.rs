@@ -60,13 +60,20 @@ impl Replica {
         self.store.roster().get(self.config.member).is_some_and(|own| own.is_learner)
     }
 
+    /// Whether the cluster knows this member by the name and the client URLs that it has now.
+    pub fn is_self_published(&self) -> bool {
+        let own = self.store.roster().get(self.config.member);
+        own.is_some_and(|own| own.name == self.config.name && own.client_urls == self.config.client_urls)
+    }
+
     /// A member tells its name and where clients reach it, unless the others know.
     pub(super) fn publish_self(&mut self, now: Instant) {
         let config = &self.config;
         let is_due = self.belonging.published_at.is_none_or(|at| now >= at + RETRY_AFTER);
-        let Some(own) = self.store.roster().get(config.member).filter(|_| is_due) else { return };
-        let is_known = own.name == config.name && own.client_urls == config.client_urls;
-        if is_known || self.raft.leader().is_none() || self.changes.is_publishing() {
+        if !is_due || self.store.roster().get(config.member).is_none() {
+            return;
+        }
+        if self.is_self_published() || self.raft.leader().is_none() || self.changes.is_publishing() {
             return;
         }
         let (id, name, client_urls) = (config.member, config.name.clone(), config.client_urls.clone());

@@ -17,8 +17,12 @@ use super::{Failure, Verdict, ensure};
 /// Someone who must refuse to start does so within this: it may ask others first.
 const REFUSED_WITHIN: Duration = Duration::from_secs(20);
 
+/// How often a race at the first start is run.
+const FIRST_STARTS: usize = 10;
+
 /// Runs all; etcd takes part if it is built.
 pub fn run(binary: &Binary) -> Verdict {
+    the_first_client_finds_the_members_urls(binary)?;
     at_a_registry(binary)?;
     again_and_alone(binary)?;
     let strangers = match Binary::etcd() {
@@ -60,6 +64,20 @@ fn must_refuse(mut server: Server, why: &str) -> Result<(), Failure> {
     })
 }
 
+/// Whoever waits at the port before the member is ready must not be told that it has no endpoint. That was a race.
+fn the_first_client_finds_the_members_urls(binary: &Binary) -> Result<(), Failure> {
+    for _ in 0..FIRST_STARTS {
+        let (server, begun) = (Server::launch(binary, Site::new("founding")?, &[])?, Instant::now());
+        while TcpStream::connect(server.client()).is_err() {
+            ensure(begun.elapsed() < START_MAX, || format!("it does not listen: {:?}", server.log()))?;
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        let members = members_of(server.client())?;
+        ensure(!members[0].client_ur_ls.is_empty(), || format!("not published yet: {members:?}"))?;
+    }
+    Ok(())
+}
+
 /// Members that know nobody meet at an etcd, which is one of ours here.
 fn at_a_registry(binary: &Binary) -> Result<(), Failure> {
     let registry = Server::start(binary, &[])?;
@@ -98,9 +116,7 @@ fn again_and_alone(binary: &Binary) -> Result<(), Failure> {
     cluster.launch(0)?;
     cluster.wait_ready(0)?;
     ensure(value_of(clients[0], "written")? == Some("by three".into()), || "its data is gone".into())?;
-    let list: Result<pb::MemberListResponse, _> = Client::open(clients[0])?
-        .call("/etcdserverpb.Cluster/MemberList", &pb::MemberListRequest::default())?;
-    let members = list.map_err(|status| Failure::Wrong(format!("{status:?}")))?.members;
+    let members = members_of(clients[0])?;
     ensure(members.len() == 1, || format!("it is not alone: {members:?}"))?;
     put(clients[0], "written", "by one")
 }
@@ -128,6 +144,12 @@ fn launch_beside(binary: &Binary, other: &Server, state: &str) -> Result<Server,
     let state = format!("--initial-cluster-state={state}");
     let flags = flags_of(&site, "b", &[&both, &state]);
     Ok(Server::launch_alone(binary, site, &flags)?)
+}
+
+fn members_of(address: SocketAddr) -> Result<Vec<pb::Member>, Failure> {
+    let list: Result<pb::MemberListResponse, _> =
+        Client::open(address)?.call("/etcdserverpb.Cluster/MemberList", &pb::MemberListRequest::default())?;
+    Ok(list.map_err(|status| Failure::Wrong(format!("{status:?}")))?.members)
 }
 
 fn page(address: SocketAddr, path: &str) -> Result<String, Failure> {
