@@ -141,6 +141,7 @@ pub struct Watchers {
     /// When the oldest revision in need was found, and which it is.
     oldest: Option<(Instant, Option<Revision>)>,
     groups: Vec<u32>,
+    trail: Option<poll::Trail>,
 }
 
 /// Watchers that are looked at for what a record costs.
@@ -169,6 +170,7 @@ impl Watchers {
             lag: Lag::new(config.lag),
             oldest: None,
             groups: Vec::new(),
+            trail: None,
         }
     }
 

@@ -1,10 +1,12 @@
 //! What a stream tells next: the notes in its queue, and in turn with them what its watchers find that are behind.
 
+use std::ops::Range;
+
 use super::keys::Keys;
 use super::search::{self, Events, Gaps, Search};
 use super::stream::Item;
 use super::watcher::{Found, State, Watcher};
-use super::{PROGRESS_OF_ALL, Refusal, StreamId, Watchers};
+use super::{Filter, PROGRESS_OF_ALL, Refusal, StreamId, Watchers};
 use crate::map::page::ReadPages;
 use crate::mvcc::Cold;
 use crate::mvcc::view::View;
@@ -85,6 +87,16 @@ enum Step {
     Moved,
     /// It waits, for its own notes to be told or for a revision to be complete.
     Waits,
+}
+
+/// What the last watcher found that caught up in one go. Those of the same keys fall behind together, and need not all search.
+#[derive(Debug)]
+pub(super) struct Trail {
+    keys: Keys,
+    filter: Filter,
+    /// The records that were looked at.
+    seqs: Range<Seq>,
+    found: Option<Found>,
 }
 
 impl Watchers {
@@ -252,6 +264,15 @@ impl Watchers {
         let watcher = self.table.at(slot);
         let (keys, filter) = (self.index.keys(watcher.member), watcher.options.filter);
         let State::Behind(behind) = &mut watcher.state else { unreachable!("only such watchers advance") };
+        // Behind the compaction nothing is reclaimed: the same search finds the same.
+        let start = (behind.found.is_none() && behind.from > view.compacted && at <= limit).then_some(at);
+        if let Some(trail) = &self.trail
+            && (Some(trail.seqs.start), trail.filter, &trail.keys) == (start, filter, keys)
+        {
+            budget.spend();
+            at = trail.seqs.end;
+            (behind.found, behind.at) = (trail.found, Some(at));
+        }
         loop {
             match search::next(view, keys, filter, (at, limit), Gaps::Passed, budget)? {
                 Search::Found(record) => {
@@ -281,6 +302,10 @@ impl Watchers {
             if budget.0 == 0 {
                 return Ok(Step::More);
             }
+        }
+        if let Some(start) = start {
+            let seqs = start..Seq(limit.0 + 1);
+            self.trail = Some(Trail { keys: keys.clone(), filter, seqs, found: behind.found });
         }
         self.reach_end(slot, view)
     }

@@ -245,7 +245,8 @@ pub enum Encoded<'a> {
 #[derive(Debug)]
 pub struct Memo {
     entries: Vec<Option<Entry>>,
-    last: Vec<u8>,
+    /// What was encoded last, however long: watchers that fell behind together are told the same one after the other.
+    last: Option<Entry>,
 }
 
 #[derive(Debug)]
@@ -257,7 +258,7 @@ struct Entry {
 
 impl Default for Memo {
     fn default() -> Memo {
-        Memo { entries: (0..MEMO_ENTRIES).map(|_| None).collect(), last: Vec::new() }
+        Memo { entries: (0..MEMO_ENTRIES).map(|_| None).collect(), last: None }
     }
 }
 
@@ -265,33 +266,41 @@ impl Memo {
     /// The bytes of all `events`, if they are no more than [`WHOLE_LEN_MAX`].
     pub fn encode<R: ReadPages>(&mut self, events: &Events, view: &View<'_, R>) -> Result<Encoded<'_>, Cold> {
         let place = events.number() as usize % MEMO_ENTRIES;
-        let known = self.entries[place].as_ref().is_some_and(|entry| entry.events == *events);
-        if !known {
-            self.last.clear();
-            let (mut left, mut budget, mut count) = (events.clone(), Budget::SLICE, 0);
+        let is_it = |entry: &Option<Entry>| entry.as_ref().is_some_and(|entry| entry.events == *events);
+        if !is_it(&self.entries[place]) && !is_it(&self.last) {
+            let mut last = Entry::in_place_of(self.last.take(), events);
+            let (mut left, mut budget) = (events.clone(), Budget::SLICE);
             loop {
                 match left.next(view, &mut budget)? {
-                    Next::Event(event) => put_event(&event, &mut self.last),
+                    Next::Event(event) => put_event(&event, &mut last.bytes),
                     Next::End => break,
                     Next::More => return Ok(Encoded::Long),
                     Next::Lost => return Ok(Encoded::Lost),
                 }
-                count += 1;
-                if self.last.len() > WHOLE_LEN_MAX {
+                last.count += 1;
+                if last.bytes.len() > WHOLE_LEN_MAX {
                     return Ok(Encoded::Long);
                 }
             }
-            if self.last.len() > MEMO_LEN_MAX {
-                return Ok(Encoded::Whole(&self.last, count));
+            if last.bytes.len() <= MEMO_LEN_MAX {
+                let mut entry = Entry::in_place_of(self.entries[place].take(), events);
+                entry.bytes.extend_from_slice(&last.bytes);
+                self.entries[place] = Some(Entry { count: last.count, ..entry });
             }
-            let bytes = self.entries[place].take().map(|entry| entry.bytes).unwrap_or_default();
-            let mut entry = Entry { events: events.clone(), bytes, count };
-            entry.bytes.clear();
-            entry.bytes.extend_from_slice(&self.last);
-            self.entries[place] = Some(entry);
+            self.last = Some(last);
         }
-        let entry = self.entries[place].as_ref().expect("just filled");
+        let entry = if is_it(&self.last) { &self.last } else { &self.entries[place] };
+        let entry = entry.as_ref().expect("found or filled just now");
         Ok(Encoded::Whole(&entry.bytes, entry.count))
+    }
+}
+
+impl Entry {
+    /// An empty one, with the memory of the `old`.
+    fn in_place_of(old: Option<Entry>, events: &Events) -> Entry {
+        let mut bytes = old.map(|old| old.bytes).unwrap_or_default();
+        bytes.clear();
+        Entry { events: events.clone(), bytes, count: 0 }
     }
 }
 

@@ -332,3 +332,26 @@ fn one_slow_watcher_alone_holds_back_no_more_than_its_bytes() {
     let oldest = watchers.oldest(now + Duration::from_secs(1));
     assert!(oldest > Some(Revision(500)), "{oldest:?} is kept for it");
 }
+
+#[test]
+fn watchers_that_are_behind_together_search_once() {
+    let mut world = World::new(1, 20, usize::MAX, 1 << 20);
+    for key in 0..100_u8 {
+        world.run(&Write::Put(Put { key: &[b'k', key], ..Put::default() })).unwrap();
+    }
+    world.publish();
+    let (keys, options) = (KeyRange::new(b"k", b"l"), Options::default());
+    let (mut watchers, id) = watching(&world, keys, 2, options);
+    let mut create =
+        |keys, options| watchers.create(id, &Create { keys, start: 2, id: 0, options }, &world.store.view());
+    (1..50).for_each(|_| create(keys, options));
+    // These two must look for themselves, and find nothing.
+    create(keys, Options { filter: Filter { no_put: true, no_delete: false }, ..options });
+    create(KeyRange::new(b"l", b"m"), options);
+    let batches = turn(&mut watchers, id, &world, 600).into_iter().filter_map(|message| match message {
+        Message::Events(batch) => Some((batch.events.at, batch.events.last)),
+        _ => None,
+    });
+    assert_eq!(batches.collect::<Vec<_>>(), [(Seq(1), Seq(100)); 50]);
+    assert_eq!(watchers.counts().behind, 0);
+}
