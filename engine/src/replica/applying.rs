@@ -122,12 +122,7 @@ impl Replica {
             || self.has_due_leases()
             || self.renewals.has_work()
             || self.transfers.has_work();
-        waits
-            || self.applies_on()
-            || self.hashing.has_work()
-            || self.comparing.has_work()
-            || self.reclaims_on()
-            || self.has_reads()
+        waits || self.applies_on() || self.has_upkeep() || self.comparing.has_work() || self.has_reads()
     }
 
     /// Whether [`Replica::poll_work`] has a cold read to begin.

@@ -78,6 +78,9 @@ mod transfers;
 // What compaction made dead is given back.
 mod reclaim;
 
+// Which turns have time for that, and for hashes.
+mod upkeep;
+
 // So is memory that nobody uses.
 mod memory;
 
@@ -379,6 +382,8 @@ pub struct Replica {
     renewals: Renewals,
     transfers: Transfers,
     checkpoints: Checkpoints,
+    /// The last turn that had time for upkeep.
+    upkeep_at: Option<Instant>,
     reclaiming: Reclaiming,
     reserve: Reserve,
     outposts: Outposts,
@@ -439,7 +444,8 @@ impl Replica {
             self.follow_leadership(now);
             return self.pump_transfers(now);
         }
-        self.reclaim(now)?;
+        let has_time = self.begin_upkeep(now);
+        self.reclaim(now, has_time)?;
         self.sweep(now);
         self.hear_outposts(now)?;
         // Before anything is proposed in its name: it may lead no more, or again.
@@ -450,7 +456,9 @@ impl Replica {
         self.propose_batch(now);
         self.apply(now)?;
         self.pump_changes(now);
-        self.advance_hashes()?;
+        if has_time {
+            self.advance_hashes()?;
+        }
         self.compare(now)?;
         self.advance_checkpoint(now)?;
         // What was applied may release reads, and what raft learned of it may be written.
@@ -650,7 +658,7 @@ impl Replica {
         self.relieve(now);
         let check = self.expire_leases(now);
         let seal = self.wal.poll_timer(now);
-        let others = [seal, self.reclaiming.next_timeout(now), Some(check)];
+        let others = [seal, self.upkeep_timeout(now), Some(check)];
         others.into_iter().flatten().fold(self.next_tick, Instant::min)
     }
 

@@ -188,6 +188,7 @@ pub fn open(
         renewals: Renewals::new(nonce),
         transfers: Transfers::new(nonce),
         checkpoints: Checkpoints::new(applied),
+        upkeep_at: None,
         reclaiming: Default::default(),
         reserve: Reserve::new(config.reserve_bytes, has_reserve, applied.index > 0),
         outposts: Outposts::default(),

@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::upkeep::BREAK;
 use super::{Coming, Event, Fatal, Replica};
 use crate::mvcc::reclaim::{DEAD_PART, Spend};
 use crate::seeded::{self, Bug};
@@ -66,9 +67,6 @@ const VACATED_MAX: usize = 4;
 /// Bytes that may wait for room on a full disk before no more chunks are moved.
 const QUEUED_MAX: usize = 4 << 20;
 
-/// When to look again while there is something to do and no turn for it.
-const BREAK: Duration = Duration::from_millis(2);
-
 /// Records that may be saved up are those of so many breaks.
 const SAVED_BREAKS: u32 = 2;
 
@@ -108,7 +106,7 @@ pub struct Reclaiming {
     at: Option<Instant>,
     /// Keys forgotten at the last publication.
     shown: u64,
-    /// The last record at the turn before.
+    /// The last record at the slice before.
     last_seq: u64,
 }
 
@@ -118,9 +116,9 @@ impl Reclaiming {
         self.cold = false;
     }
 
-    /// When to call again although nothing comes in.
-    pub fn next_timeout(&self, now: Instant) -> Option<Instant> {
-        (self.busy && !self.cold).then(|| now + BREAK)
+    /// Whether it has something to do, now or when its pace allows.
+    pub fn has_work(&self) -> bool {
+        self.busy && !self.cold
     }
 
     /// `ahead` records are before a scan.
@@ -192,11 +190,10 @@ impl Replica {
             || history.vacated().len() >= VACATED_MAX
     }
 
-    /// Goes on for a slice, if nothing forbids it.
-    pub(super) fn reclaim(&mut self, now: Instant) -> Result<(), Fatal> {
+    /// Goes on for a slice, if nothing forbids it and the turn `has_time`.
+    pub(super) fn reclaim(&mut self, now: Instant, has_time: bool) -> Result<(), Fatal> {
         let (pace, ahead) = (self.pace(), self.store.records_to_scan());
         self.reclaiming.refill(now, pace, ahead);
-        let assist = self.assist(ahead > 0);
         if self.stopping {
             self.reclaiming.busy = false;
             return Ok(());
@@ -215,9 +212,14 @@ impl Replica {
         self.store.reclaim_by_file(self.reserve.is_scarce());
         let floor = self.floor_allowed();
         self.reclaiming.busy = !self.store.reclaimed().is_done(floor);
-        if !self.reclaiming.busy || !self.reclaiming.may_go_on(pace) {
+        if !self.reclaiming.busy {
+            self.reclaiming.last_seq = self.store.history().records().last_seq().0;
             return Ok(());
         }
+        if !has_time || !self.reclaiming.may_go_on(pace) {
+            return Ok(());
+        }
+        let assist = self.assist(ahead > 0);
         let moved = self.store.reclaimed().tally().moved;
         let given = Spend { steps: pace.steps + assist, bytes: self.reclaiming.bytes.whole() };
         let mut left = given;
@@ -241,7 +243,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Steps for what was written since the turn before, as a mutator assists Go's collector: under load turns grow long, and one
+    /// Steps for what was written since the slice before, as a mutator assists Go's collector: under load turns grow long, and one
     /// slice each would fall behind. A scan is cheap. Moving gets more the more is dead, and so settles where it keeps up.
     fn assist(&mut self, is_scanning: bool) -> u32 {
         let history = self.store.history();

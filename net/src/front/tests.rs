@@ -449,6 +449,22 @@ fn reads_that_may_go_on_do_not_hold_reclaim_up() {
 }
 
 #[test]
+fn upkeep_stands_back_for_a_write_but_not_for_ever() {
+    let (mut node, client) = written_twice(|_| ());
+    node.settle();
+    node.hold_log(true);
+    node.send(client, PUT, &put("slow", ""));
+    node.settle();
+    let before = node.replica.store().records_to_scan();
+    node.wait(Duration::from_micros(900));
+    node.settle();
+    assert_eq!(node.replica.store().records_to_scan(), before);
+    node.wait(Duration::from_micros(100));
+    node.settle();
+    assert!(node.replica.store().records_to_scan() < before);
+}
+
+#[test]
 fn an_answer_that_nobody_takes_ends_and_defragment_waits_until_then() {
     let (mut node, client) = written_twice(|node| {
         let reader = node.connect(1000);

@@ -33,8 +33,6 @@ const SIZE_MAX: i64 = 130;
 const MEASURE: Duration = Duration::from_secs(10);
 /// And puts beside reclaim at least: fewer would be no percentile.
 const BESIDE_MIN: Duration = Duration::from_secs(2);
-/// The slow percentile may double, and this much is noise.
-const NOISE: Duration = Duration::from_millis(2);
 /// With fewer keys reclaim takes a second, whose slow percentile is the ten slowest puts of a shared machine.
 const NOISE_OF_FEW: Duration = Duration::from_millis(50);
 const FEW: u64 = 1_000_000;
@@ -69,7 +67,7 @@ pub fn run(binary: &Binary, keys: u64) -> Verdict {
          after {small_after:.1?}, Defragment came back after {defragmented_after:.1?}; puts quiet {quiet}, beside {beside}",
         size * 100 / fresh
     );
-    let noise = if keys < FEW { NOISE_OF_FEW } else { NOISE };
+    let noise = if keys < FEW { NOISE_OF_FEW } else { Duration::ZERO };
     ensure(beside.p99 <= quiet.p99 * 2 + noise, || format!("p99 of puts more than doubled: {numbers}"))?;
     Ok(numbers)
 }
@@ -178,7 +176,7 @@ struct Times {
 impl std::fmt::Display for Times {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Times { p50, p99, max, count } = self;
-        write!(f, "p50 {p50:.0?} p99 {p99:.0?} max {max:.0?} of {count}")
+        write!(f, "p50 {p50:.0?} p99 {p99:.2?} max {max:.0?} of {count}")
     }
 }
 
