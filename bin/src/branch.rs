@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use engine::mvcc::walk::Budget;
 use engine::outpost::Outpost;
 use engine::replica::Fatal;
 use futures_io::{AsyncRead, AsyncWrite};
@@ -40,7 +41,6 @@ use crate::node::{Node, TICK_MAX, TICK_MIN};
 use crate::rota::Rota;
 use crate::runtime::{Runtime, Stream};
 use crate::tls::{self, Door, Ends, Files, Kind};
-use crate::wake::yield_once;
 
 /// Numbers for a page of metrics are at most so old.
 const COUNTS_AFTER: Duration = Duration::from_millis(250);
@@ -330,9 +330,7 @@ impl Branch {
             if more {
                 self.runtime.yield_to_io().await;
             } else {
-                self.wake.wait().await;
-                // Whatever is ready now joins this turn.
-                yield_once().await;
+                self.wait_for_ring(self.pause_of_snapshots()).await;
             }
             let now = Instant::now();
             more = match self.turn(now) {
@@ -352,7 +350,7 @@ impl Branch {
         while let Some(event) = visit.poll_event() {
             front.on_event(now, event, &mut visit)?;
         }
-        front.run_slices(now, &mut visit)?;
+        front.run_slices(now, Budget::SLICE, &mut visit)?;
         front.run_watches(now, &mut visit)?;
         drop(visit);
         lobby::flush(self, now, &mut cores)?;

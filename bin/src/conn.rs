@@ -322,6 +322,10 @@ impl Conn {
             }
             in_a_row = if waited { 0 } else { in_a_row + 1 } + len / RECEIVE_LEN;
             taken = self.handle(core, &mut rest, len)?;
+            if self.talks() {
+                // A hundred who make room for their lists are as long a stretch as a slice of these.
+                core.yield_to_disk();
+            }
             if len == len_max {
                 core.runtime.sleep(probation::PAUSE).await;
             }

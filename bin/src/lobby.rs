@@ -30,7 +30,7 @@ use crate::precedence::Slice;
 use crate::probation::Probation;
 use crate::runtime::{CONVERSIONS_MAX, Runtime, Workers};
 use crate::slow::Slowness;
-use crate::wake::Wake;
+use crate::wake::{Wake, yield_once};
 
 /// How long a turn may send long answers: a third of the time since the turn before, so that puts and gets have the rest, and
 /// no less and no more than this. A put waits for it two or three times.
@@ -159,6 +159,23 @@ impl<M: Host> Lobby<M> {
     /// Something happened: a turn is due.
     pub fn ring(&self) {
         self.wake.ring();
+    }
+
+    /// Waits for that, but no longer than `patience`.
+    pub(crate) async fn wait_for_ring(&self, patience: Option<Duration>) {
+        match patience {
+            Some(Duration::ZERO) => self.runtime.yield_to_io().await,
+            Some(time) => _ = self.runtime.in_time(time, self.wake.wait()).await,
+            None => self.wake.wait().await,
+        }
+        // Whatever is ready now joins this turn's batch.
+        yield_once().await;
+    }
+
+    /// How long until snapshots that pause need a turn.
+    pub(crate) fn pause_of_snapshots(&self) -> Option<Duration> {
+        let due = self.cores.borrow().front.next_slice_at()?;
+        Some(due.saturating_duration_since(Instant::now()))
     }
 
     /// Warns of requests that take longer than these.
@@ -337,7 +354,7 @@ pub(crate) fn flush<C: Core>(core: &Rc<C>, now: Instant, cores: &mut Cores<C::Me
     let share = talk.as_micros() as usize * SENT_PER_MICRO / speakers.max(1);
     let (share, talk) = match core.slice.get() {
         Slice::Whole => (share.clamp(*SHARE.start(), *SHARE.end()), talk),
-        Slice::Brief => (*SHARE.start() / 2, *TALK.start() / 2),
+        Slice::Brief => (*SHARE.start() / 2, *TALK.start() / 4),
         Slice::None => (SHARE_GIVING_WAY, *TALK.start() / 2),
     };
     let until = Instant::now() + talk;

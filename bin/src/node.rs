@@ -51,7 +51,7 @@ use crate::precedence::{Precedence, Slice};
 use crate::pulse::Beat;
 use crate::runtime::{COLD_READS_MAX, PASSWORDS_MAX, Runtime, half_of_processors};
 use crate::server::{clock, random};
-use crate::wake::{Wake, yield_once};
+use crate::wake::Wake;
 
 /// Time is looked at least this often, so a deadline that is set meanwhile is at most this late.
 pub(crate) const TICK_MAX: Duration = Duration::from_millis(50);
@@ -248,21 +248,18 @@ impl Node {
     async fn wait_for_turn(&self, left_over: bool) {
         let patience = if !left_over {
             let piggyback = self.piggyback.borrow();
-            piggyback.is_holding().then(|| piggyback.patience(Instant::now()).unwrap_or_default())
+            let held = piggyback.is_holding().then(|| piggyback.patience(Instant::now()).unwrap_or_default());
+            held.into_iter().chain(self.pause_of_snapshots()).min()
         } else if self.slice.get() == Slice::None && self.waits_for_writes() {
             // Tasks that ring each other must not keep the write from the disk.
             self.runtime.yield_to_io().await;
+            self.yield_to_disk();
             Some(self.precedence.borrow().left())
         } else {
             self.yield_to_disk();
             return self.runtime.yield_to_io().await;
         };
-        match patience {
-            Some(time) => _ = self.runtime.in_time(time, self.wake.wait()).await,
-            None => self.wake.wait().await,
-        }
-        // Whatever is ready now joins this turn's batch.
-        yield_once().await;
+        self.wait_for_ring(patience).await;
     }
 
     /// Decides whether long reads stand back in this turn: those that the last one `left_over`, and who comes after them.
@@ -323,8 +320,8 @@ impl Node {
             let answered = pending.saturating_sub(replica.pending());
             self.piggyback.borrow_mut().on_applied(now, answered as u64 == applied);
         }
-        if self.slice.get() != Slice::None {
-            front.run_slices(now, replica)?;
+        if let Some(budget) = self.slice.get().budget() {
+            front.run_slices(now, budget, replica)?;
         }
         front.run_watches(now, replica)?;
         self.metrics.count_leases(replica.lessor_mut());
@@ -366,7 +363,7 @@ impl Node {
     fn start_all(self: &Rc<Node>, replica: &mut Replica) -> Result<bool, Fatal> {
         let peeked_max = match self.slice.get() {
             Slice::Whole => PEEKED_BYTES_MAX,
-            Slice::Brief => PEEKED_BYTES_MAX / 8,
+            Slice::Brief => PEEKED_BYTES_MAX / 16,
             Slice::None => 0,
         };
         let (mut peeked, mut put_off) = (0, self.unpeeked.take().into_iter());

@@ -6,6 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use engine::mvcc::walk::Budget;
+
 /// What long reads get of a turn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Slice {
@@ -16,6 +18,17 @@ pub(crate) enum Slice {
     Brief,
     /// Nothing.
     None,
+}
+
+impl Slice {
+    /// Keys that they may pass; a whole slice is a third of a millisecond.
+    pub fn budget(self) -> Option<Budget> {
+        match self {
+            Slice::Whole => Some(Budget::SLICE),
+            Slice::Brief => Some(Budget(Budget::SLICE.0 / 4)),
+            Slice::None => None,
+        }
+    }
 }
 
 /// What is left of the time that long reads may be kept waiting.

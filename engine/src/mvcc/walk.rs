@@ -26,7 +26,7 @@ impl OwnedKeys {
 
 /// Keys a slice may still pass. One key costs 20-50 ns in memory, so a few thousand are about a tenth of a
 /// millisecond; counting instead of looking at a clock keeps every replay the same.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Budget(pub u32);
 
 impl Budget {

@@ -25,7 +25,7 @@ use crate::api::snapshot::{Next, Snapshot};
 use crate::grpc::{self, Status};
 
 /// Records a long list looks up at a time.
-const WALK_BATCH: usize = 1024;
+const WALK_BATCH: usize = 256;
 
 /// Records looked at behind one that is cold: half of those that stay in memory however long they are.
 const PREFETCH_MAX: usize = ASKED_MIN / 2;
@@ -33,10 +33,7 @@ const PREFETCH_MAX: usize = ASKED_MIN / 2;
 /// Bytes of them that are read: long ones are copied for a while, and whoever puts something waits for that.
 const PREFETCH_BYTES_MAX: usize = 256 << 10;
 
-/// Keys that the reads of a turn may pass in all: a third of a millisecond, which whoever puts something waits for.
-const TURN_BUDGET: Budget = Budget(4096);
-
-/// Of which one read may pass so many before the next one has its turn,
+/// Keys that one read may pass before the next one has its turn,
 const SLICE: u32 = 1024;
 
 /// and what a read costs beside them.
@@ -44,9 +41,6 @@ const SLICE_COST: u32 = 16;
 
 /// Keys the long answers of a connection may pass in one turn: with a filter, many are passed for each one sent.
 const WALK_BUDGET: Budget = Budget(4 * Budget::SLICE.0);
-
-/// What snapshots may do in one turn, in all: a few hundred KiB.
-const STREAM_BUDGET: Budget = Budget(512);
 
 /// A read in slices.
 #[derive(Debug)]
@@ -101,11 +95,23 @@ impl Front {
         !self.answers.is_empty() || self.tasks.iter().any(|task| !matches!(task.work, Work::Resume))
     }
 
-    /// Runs a few slices, of each read in turn.
-    pub fn run_slices(&mut self, now: Instant, backend: &mut impl Backend) -> Result<(), Fatal> {
-        self.stream_budget = STREAM_BUDGET;
+    /// When snapshots that have had their slice want [`Front::run_slices`] again.
+    pub fn next_slice_at(&self) -> Option<Instant> {
+        self.throttle.next_slice_at().filter(|_| !self.throttled.is_empty())
+    }
+
+    /// Runs a few slices, of each read in turn, until they have used up `budget`.
+    pub fn run_slices(
+        &mut self,
+        now: Instant,
+        budget: Budget,
+        backend: &mut impl Backend,
+    ) -> Result<(), Fatal> {
+        if self.throttle.begin_turn(now, backend.view().revision) {
+            self.tasks.extend(self.throttled.drain(..));
+        }
         self.answer_finished(backend)?;
-        let Budget(mut left) = TURN_BUDGET;
+        let Budget(mut left) = budget;
         for _ in 0..self.tasks.len() {
             if left == 0 {
                 break;
@@ -150,12 +156,15 @@ impl Front {
                 task.advance(&backend.view(), budget)
                     .map(|progress| progress.map(|hash| Served::Message(maintenance::hash_kv(header, hash))))
             }
-            Work::Count(snapshot) => match snapshot.count(&backend.view(), budget) {
+            Work::Count(snapshot) => match snapshot.count(&backend.view(), &mut self.throttle.budget) {
                 Ok(Progress::Done(())) => {
                     let Work::Count(snapshot) = task.work else { unreachable!("matched just now") };
                     return self.settle(task.place, Served::Snapshot(snapshot), server, backend);
                 }
-                Ok(Progress::More) => Ok(Progress::More),
+                Ok(Progress::More) => {
+                    self.wait_for_slice(task);
+                    return Ok(());
+                }
                 Err(cold) => Err(cold),
             },
             Work::Resume => {
@@ -178,6 +187,14 @@ impl Front {
                 let key = self.waiting.insert(Waiting::Slice(task));
                 backend.fetch(&cold, CallId(key.to_u64()))
             }
+        }
+    }
+
+    /// A snapshot has had its slice.
+    fn wait_for_slice(&mut self, task: Task) {
+        match self.throttle.next_slice_at() {
+            Some(_) => self.throttled.push_front(task),
+            None => self.tasks.push_back(task),
         }
     }
 
@@ -343,13 +360,13 @@ impl Front {
         backend: &mut impl Backend,
     ) -> Result<bool, Fatal> {
         loop {
-            match snapshot.next(&backend.view(), &mut self.stream_budget) {
+            match snapshot.next(&backend.view(), &mut self.throttle.budget) {
                 Ok(Next::Message(message)) => {
                     room = room.saturating_sub(message.len());
                     server.send_message(place.call, |out| out.extend_from_slice(&message));
                 }
                 Ok(Next::Later) => {
-                    self.tasks.push_back(Task::of_now(place, Work::Resume));
+                    self.wait_for_slice(Task::of_now(place, Work::Resume));
                     return Ok(false);
                 }
                 Ok(Next::End) => return Ok(true),

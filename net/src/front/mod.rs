@@ -32,6 +32,9 @@ mod keep_alive;
 // The stream that tells whether the server serves.
 mod health;
 
+// The pace of snapshots.
+mod throttle;
+
 // Watch streams.
 mod watch;
 
@@ -67,7 +70,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use engine::error::ApiError;
 use engine::mvcc::chunks::Chunks;
-use engine::mvcc::walk::Budget;
 use engine::outpost::Backend;
 use engine::replica::passage::Passage;
 use engine::replica::{CallId, Event, Fatal, ReadStart, Replica};
@@ -268,7 +270,9 @@ pub struct Front {
     /// Calls that are answered when reclaim is finished.
     finishing: Vec<Finishing>,
     /// What is left of this turn for streams of messages.
-    stream_budget: Budget,
+    throttle: throttle::Throttle,
+    /// Those that wait for their next slice; who came last had least, and is first.
+    throttled: VecDeque<Task>,
     /// Streams that keep leases alive.
     keep_alives: BTreeMap<(u64, u64), KeepAlive>,
     /// Open calls of `Health/Watch`.
@@ -310,7 +314,8 @@ impl Front {
             tasks: VecDeque::new(),
             held: BTreeMap::new(),
             answers: BTreeMap::new(),
-            stream_budget: Budget(0),
+            throttle: throttle::Throttle::default(),
+            throttled: VecDeque::new(),
             keep_alives: BTreeMap::new(),
             health_watches: BTreeSet::new(),
             pins: Pins::default(),

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use engine::disk::{Op, Owner};
 use engine::mvcc::Cold;
+use engine::mvcc::walk::Budget;
 use engine::replica::{CallId, Work};
 use engine::types::{Revision, Seq};
 use node::{Failure, Node};
@@ -553,7 +554,7 @@ fn a_long_answer_takes_no_more_of_a_turn_than_its_share() {
     let conn = node.conn(client);
     while node.front.answers.is_empty() {
         node.replica.turn(node.now).unwrap();
-        node.front.run_slices(node.now, &mut node.replica).unwrap();
+        node.front.run_slices(node.now, Budget::SLICE, &mut node.replica).unwrap();
     }
     while node.front.poll_dirty().is_some() {}
     let mut room = SHARE;
@@ -562,7 +563,7 @@ fn a_long_answer_takes_no_more_of_a_turn_than_its_share() {
     // Nothing more, and the next turn hears of it.
     assert_eq!(node.front.output(conn, &mut node.replica, &mut room).unwrap().len(), len);
     assert_eq!((node.front.poll_dirty(), node.front.poll_dirty()), (Some(conn), None));
-    node.front.run_slices(node.now, &mut node.replica).unwrap();
+    node.front.run_slices(node.now, Budget::SLICE, &mut node.replica).unwrap();
     node.rest(client);
     let answer: pb::RangeResponse = node.answer(client, stream).unwrap();
     assert_eq!(answer.kvs.len(), 1000);

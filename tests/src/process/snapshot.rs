@@ -29,8 +29,9 @@ const PUTTERS: u64 = 4;
 const ALONE: Duration = Duration::from_secs(5);
 /// Fewer puts than these say nothing of the slowest hundredth.
 const SAMPLES_MIN: usize = 2000;
-/// The slow puts may double, and this much is noise.
-const NOISE: Duration = Duration::from_millis(2);
+/// The slow puts may double. A small snapshot is over in a second, whose slow puts are the stalls of a shared machine.
+const NOISE_OF_SMALL: Duration = Duration::from_millis(2);
+const SMALL_MIB: u64 = 512;
 /// What a snapshot of any size may add to the memory of the process.
 const MEMORY_KIB_MAX: u64 = 64 << 10;
 /// Revisions whose hashes are compared.
@@ -79,7 +80,8 @@ pub fn run(binary: &Binary, mib: u64) -> Verdict {
         status["totalSize"]
     );
     ensure(grown <= MEMORY_KIB_MAX, || format!("memory grew: {numbers}"))?;
-    ensure(beside.count < SAMPLES_MIN || beside.p99 <= alone.p99 * 2 + NOISE, || {
+    let noise = if mib < SMALL_MIB { NOISE_OF_SMALL } else { Duration::ZERO };
+    ensure(beside.count < SAMPLES_MIN || beside.p99 <= alone.p99 * 2 + noise, || {
         format!("puts became slow: {numbers}")
     })?;
     Ok(numbers)
@@ -255,7 +257,7 @@ struct Times {
 impl std::fmt::Display for Times {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Times { count, p50, p99, max } = self;
-        write!(f, "p50 {p50:.0?} p99 {p99:.0?} max {max:.0?} of {count}")
+        write!(f, "p50 {p50:.0?} p99 {p99:.2?} max {max:.0?} of {count}")
     }
 }
 

@@ -203,7 +203,7 @@ fn leases_and_attachments_survive_a_restart_with_their_full_time() {
 
 #[test]
 pub fn a_lease_with_many_keys_goes_in_one_revision() {
-    let mut node = Node::with(|config| config.apply_slice = engine::mvcc::walk::Budget(64));
+    let mut node = Node::with(|config| config.apply_slice = Budget(64));
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 600).unwrap();
     for n in 0..1000 {

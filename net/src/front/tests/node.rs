@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use engine::disk::mem::MemDisk;
 use engine::disk::{Disk, Op, Owner, Token};
+use engine::mvcc::walk::Budget;
 use engine::outpost::Outpost;
 use engine::replica::{self, Replica, Work, open};
 use prost::Message;
@@ -420,9 +421,12 @@ impl Node {
         let mut moved = front.has_slices();
         let front = home.as_mut().map_or(front, |home| &mut home.front);
         moved |= front.has_slices();
+        if let Some(due) = front.next_slice_at() {
+            (self.now, moved) = (self.now.max(due), true);
+        }
         replica.pin(front.oldest_pin(self.now));
         replica.turn(self.now).unwrap();
-        front.run_slices(self.now, replica).unwrap();
+        front.run_slices(self.now, Budget::SLICE, replica).unwrap();
         front.run_watches(self.now, replica).unwrap();
         while let Some(event) = replica.poll_event() {
             front.on_event(self.now, event, replica).unwrap();
@@ -470,7 +474,7 @@ impl Node {
             front.on_event(*now, event, &mut visit).unwrap();
             moved = true;
         }
-        front.run_slices(*now, &mut visit).unwrap();
+        front.run_slices(*now, Budget::SLICE, &mut visit).unwrap();
         front.run_watches(*now, &mut visit).unwrap();
         drop(visit);
         home.outpost.settle(front.oldest_pin(*now));
