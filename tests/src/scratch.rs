@@ -1,10 +1,13 @@
 //! Directories and ports for one run: made on demand, gone when dropped.
 
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// A directory of its own, removed when dropped unless [`Scratch::keep`] was called.
@@ -61,15 +64,17 @@ pub fn workspace() -> PathBuf {
 /// `N` ports of 127.0.0.1 that were free a moment ago. Another process may still take one first, so whoever
 /// listens on them must be ready to ask again.
 pub fn free_ports<const N: usize>() -> io::Result<[u16; N]> {
-    // All are held until all are known, or the kernel might give the same one twice.
-    let listeners =
-        (0..N).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<io::Result<Vec<_>>>()?;
-    let mut ports = [0; N];
-    for (port, listener) in ports.iter_mut().zip(&listeners) {
-        *port = listener.local_addr()?.port();
-    }
-    Ok(ports)
+    // In turn, so that none is given twice; from anywhere on, so that other processes are elsewhere.
+    static NEXT: LazyLock<AtomicU32> =
+        LazyLock::new(|| AtomicU32::new(RandomState::new().hash_one(()) as u32));
+    let next = |_| PORTS.start + (NEXT.fetch_add(1, Ordering::Relaxed) % PORTS.len() as u32) as u16;
+    let free = PORTS.map(next).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
+    let ports: Vec<u16> = free.take(N).collect();
+    ports.try_into().map_err(|_| io::Error::other(format!("fewer than {N} of the ports {PORTS:?} are free")))
 }
+
+/// Below those that the kernel gives to whoever connects, which would take one while its server is down.
+const PORTS: Range<u16> = 10_000..20_000;
 
 #[cfg(test)]
 mod tests {
@@ -85,8 +90,9 @@ mod tests {
     }
 
     #[test]
-    fn ports_differ() {
-        let [a, b, c] = free_ports().unwrap();
-        assert!(a != b && b != c && a != c, "{a} {b} {c}");
+    fn ports_differ_also_from_call_to_call() {
+        let ports: std::collections::BTreeSet<u16> =
+            (0..200).flat_map(|_| free_ports::<3>().unwrap()).collect();
+        assert_eq!(ports.len(), 600);
     }
 }
