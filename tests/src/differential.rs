@@ -42,6 +42,7 @@ mod report;
 
 pub use cases::run_cases;
 pub use generate::{Generator, Kind};
+pub use http1::{HttpAnswer, http1};
 pub use pair::{Finding, Pair};
 pub use report::{CaseReport, GeneratedReport};
 pub use rows::Rows;

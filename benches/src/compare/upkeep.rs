@@ -2,13 +2,14 @@
 //! fifths of the store are given back with the calls that operators use for it.
 
 use std::error::Error;
-use std::io::{self, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use kontiki_tests::client::Client;
 use kontiki_tests::differential::build::del_range;
+use kontiki_tests::differential::http1;
 use kontiki_tests::elsewhere::{Away, work_elsewhere};
 use kontiki_tests::proto::etcdserverpb as pb;
 use kontiki_tests::wire::{Conn, Request};
@@ -80,9 +81,7 @@ pub fn run_upkeep(
 
 /// etcd never says so.
 fn writes_checkpoint(address: SocketAddr) -> io::Result<bool> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
-    Ok(io::read_to_string(stream)?.contains("\nkontiki_checkpoint_inflight 1"))
+    Ok(http1(address, "GET", "/metrics", &[])?.body.contains("\nkontiki_checkpoint_inflight 1"))
 }
 
 fn wait_for_checkpoint(address: SocketAddr) -> io::Result<()> {

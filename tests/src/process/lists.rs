@@ -26,6 +26,7 @@ use crate::wire::{Request, StreamId};
 
 use super::memory::{MemoryGroup, forget_peak, peak_bytes, resident_bytes};
 use super::reclaim::fill;
+use super::times::Times;
 use super::{Failure, Verdict, ensure};
 
 const VALUE_LEN: usize = 300;
@@ -148,19 +149,6 @@ fn weight(number: u64, revision: i64) -> u64 {
     Random::new(number << 32 ^ revision as u64).bits()
 }
 
-/// Times of puts.
-struct Times {
-    p99: Duration,
-    max: Duration,
-    count: usize,
-}
-
-impl std::fmt::Display for Times {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "p99 {:.2?}, max {:.1?} of {}", self.p99, self.max, self.count)
-    }
-}
-
 /// The one client that changes what is listed, and what it made of it.
 struct Writer {
     client: Client,
@@ -209,10 +197,8 @@ impl Writer {
             self.sums.push(last.wrapping_sub(weight(number, old)).wrapping_add(weight(number, revision)));
             thread::sleep(PUT_EVERY);
         }
-        times.sort_unstable();
-        let count = times.len();
-        ensure(count > 0, || "no put was made".to_owned())?;
-        Ok(Times { p99: times[(count - 1) * 99 / 100], max: times[count - 1], count })
+        ensure(!times.is_empty(), || "no put was made".to_owned())?;
+        Ok(Times::of(times))
     }
 
     /// Whether a list is the store of its revision.

@@ -16,6 +16,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::server::{Binary, Server};
 use crate::wire::StreamId;
 
+use super::times::Times;
 use super::{Failure, Verdict, ensure};
 
 /// One key in so many stays.
@@ -165,21 +166,6 @@ fn status(address: SocketAddr) -> Result<pb::StatusResponse, Failure> {
     Client::open(address)?.status()?.map_err(|status| Failure::Wrong(format!("status: {status:?}")))
 }
 
-/// Times of puts.
-struct Times {
-    p50: Duration,
-    p99: Duration,
-    max: Duration,
-    count: usize,
-}
-
-impl std::fmt::Display for Times {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Times { p50, p99, max, count } = self;
-        write!(f, "p50 {p50:.0?} p99 {p99:.2?} max {max:.0?} of {count}")
-    }
-}
-
 /// Puts of a few keys, one at a time, for `least` and for as long as `on` says.
 fn measure(address: SocketAddr, least: Duration, on: impl Fn() -> bool) -> Result<Times, Failure> {
     let mut client = Client::open(address)?;
@@ -195,7 +181,5 @@ fn measure(address: SocketAddr, least: Duration, on: impl Fn() -> bool) -> Resul
         }
         thread::sleep(PUT_EVERY);
     }
-    times.sort_unstable();
-    let at = |percent: usize| times[(times.len() - 1) * percent / 100];
-    Ok(Times { p50: at(50), p99: at(99), max: at(100), count: times.len() })
+    Ok(Times::of(times))
 }

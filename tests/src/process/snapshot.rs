@@ -18,6 +18,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::scratch::Scratch;
 use crate::server::{Binary, Server, Site};
 
+use super::times::Times;
 use super::{Failure, Verdict, ensure};
 
 const VALUE_LEN: u64 = 1000;
@@ -246,21 +247,6 @@ struct Putters {
     workers: Vec<JoinHandle<Result<Vec<Duration>, String>>>,
 }
 
-/// Times of puts.
-struct Times {
-    count: usize,
-    p50: Duration,
-    p99: Duration,
-    max: Duration,
-}
-
-impl std::fmt::Display for Times {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Times { count, p50, p99, max } = self;
-        write!(f, "p50 {p50:.0?} p99 {p99:.2?} max {max:.0?} of {count}")
-    }
-}
-
 impl Putters {
     fn start(address: SocketAddr) -> Putters {
         let stop = Arc::new(AtomicBool::new(false));
@@ -279,10 +265,8 @@ impl Putters {
         for worker in self.workers {
             times.extend(worker.join().expect("a client does not panic").map_err(Failure::Wrong)?);
         }
-        times.sort_unstable();
         ensure(!times.is_empty(), || "no put was answered".into())?;
-        let at = |percent: usize| times[(times.len() - 1) * percent / 100];
-        Ok(Times { count: times.len(), p50: at(50), p99: at(99), max: at(100) })
+        Ok(Times::of(times))
     }
 }
 
