@@ -453,6 +453,9 @@ fn reads_that_may_go_on_do_not_hold_reclaim_up() {
 fn upkeep_stands_back_for_a_write_but_not_for_ever() {
     let (mut node, client) = written_twice(|_| ());
     node.settle();
+    // The scan begins.
+    node.wait(Duration::from_millis(1));
+    node.settle();
     node.hold_log(true);
     node.send(client, PUT, &put("slow", ""));
     node.settle();

@@ -18,7 +18,7 @@ fn two_hundred_seeds_are_right_and_repeat_exactly() {
 #[test]
 fn clusters_agree_whatever_happens() {
     let (mut leaders, mut installed, mut lost, mut hashes, mut changes) = (0, 0, 0, 0, 0);
-    for seed in 0..120 {
+    for seed in 0..135 {
         let passed =
             seeds::twice(seed, cluster::run).unwrap_or_else(|error| panic!("cluster {seed}: {error}"));
         leaders += passed.tally.leaders;
