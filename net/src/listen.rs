@@ -23,6 +23,10 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_interval(Duration::from_secs(15))
     .with_retries(9);
 
+/// Bytes that the kernel keeps for a connection beyond those in flight. It would take 4 MiB of each long answer: memory that no
+/// ledger of ours knows, and a queue before the next short one.
+const UNSENT_MAX: u32 = 128 << 10;
+
 /// A bound and listening socket, not yet of any executor.
 #[derive(Debug)]
 pub struct Listener(Socket);
@@ -37,6 +41,8 @@ impl Listener {
         socket.set_reuse_port(reuse_port)?;
         // Connections inherit it. A client that vanished is found by the kernel, long before our own PING.
         socket.set_tcp_keepalive(&KEEPALIVE)?;
+        // Sandboxes with a network stack of their own may not know it.
+        let _ = socket.set_tcp_notsent_lowat(UNSENT_MAX);
         socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;
         socket.listen(BACKLOG)?;
@@ -131,6 +137,15 @@ mod tests {
         drop(first);
         let first = Listener::bind(free, true).unwrap();
         Listener::bind(first.local_address().unwrap(), true).unwrap();
+    }
+
+    #[test]
+    fn the_kernel_keeps_little_for_a_client_that_does_not_read() {
+        let listener = Listener::bind(([127, 0, 0, 1], 0).into(), false).unwrap();
+        let _deaf = std::net::TcpStream::connect(listener.local_address().unwrap()).unwrap();
+        listener.0.set_nonblocking(false).unwrap();
+        let (accepted, _) = listener.0.accept().unwrap();
+        assert_eq!(accepted.tcp_notsent_lowat().unwrap(), UNSENT_MAX);
     }
 
     #[test]

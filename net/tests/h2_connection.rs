@@ -315,9 +315,9 @@ fn timeouts() {
     let mut client = Client::new();
     client.poll(&mut &ping()[..]);
     // After a silence, output that has just been made does not count as stalled.
-    client.now += 100 * SECOND;
+    client.now += 200 * SECOND;
     client.server.handle_timeout(client.now).unwrap();
-    client.now += 60 * SECOND;
+    client.now += 120 * SECOND;
     assert_eq!(client.server.handle_timeout(client.now).unwrap_err().text, "write stalled");
 }
 

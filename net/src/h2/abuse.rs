@@ -30,8 +30,8 @@ pub const OUTPUT_BYTES_MAX: usize = 1 << 20;
 pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 /// A header block must be complete this long after its first frame.
 pub const HEADER_TIME_MAX: Duration = Duration::from_secs(10);
-/// Output must make progress at least this often.
-pub const WRITE_STALL_TIME_MAX: Duration = Duration::from_secs(60);
+/// Output must make progress at least this often. A watcher may be stopped for a minute, and go on.
+pub const WRITE_STALL_TIME_MAX: Duration = Duration::from_secs(120);
 /// That time begins when output is seen to wait, so somebody looks this soon.
 pub const WRITE_LOOK_TIME: Duration = Duration::from_secs(1);
 
@@ -59,6 +59,9 @@ pub const IDLE_COUNT_MAX: u32 = 1_000;
 pub const WINDOW_UPDATE_COUNT_MAX: u32 = 10_000;
 /// What one useful frame (HEADERS, DATA, in either direction) excuses.
 pub const IDLE_COUNT_PER_WORK: u32 = 8;
+/// WINDOW_UPDATE frames that the work of earlier spans excuses. They are sent when DATA is read, however late that is: two for
+/// each of the shortest frames that the buffers of two sockets hold.
+pub const WINDOW_UPDATE_OWED_MAX: u32 = 1 << 20;
 
 /// PINGs too early before the connection is closed: the third strike does.
 pub const PING_STRIKE_COUNT_MAX: u32 = 2;
@@ -118,6 +121,8 @@ pub(super) struct Meter {
     settings: u32,
     idle: u32,
     window_updates: u32,
+    /// Those that earlier spans would have excused, and that have not come.
+    window_updates_owed: u32,
     work: u32,
 }
 
@@ -133,6 +138,7 @@ impl Meter {
             settings: 0,
             idle: 0,
             window_updates: 0,
+            window_updates_owed: 0,
             work: 0,
         }
     }
@@ -140,7 +146,11 @@ impl Meter {
     /// Starts a new span if the last is over. Must be called with the current time before the others.
     pub(super) fn advance(&mut self, now: Instant) {
         if now >= self.span_end {
-            *self = Meter::new(now, self.is_own);
+            let owed = self.excused(self.window_updates_owed).saturating_sub(self.window_updates);
+            *self = Meter {
+                window_updates_owed: owed.min(WINDOW_UPDATE_OWED_MAX),
+                ..Meter::new(now, self.is_own)
+            };
         }
     }
 
@@ -175,7 +185,8 @@ impl Meter {
 
     pub(super) fn on_window_update(&mut self) -> Result<(), ConnectionError> {
         self.window_updates += 1;
-        self.within(self.window_updates, self.excused(WINDOW_UPDATE_COUNT_MAX), "too_many_window_updates")
+        let max = self.excused(WINDOW_UPDATE_COUNT_MAX + self.window_updates_owed);
+        self.within(self.window_updates, max, "too_many_window_updates")
     }
 
     fn within(&self, count: u32, max: u32, text: &'static str) -> Result<(), ConnectionError> {
@@ -249,6 +260,18 @@ mod tests {
             }
         }
         assert!(meter.on_settings().is_err());
+    }
+
+    #[test]
+    fn a_client_that_reads_late_may_still_answer_each_frame_with_a_window_update() {
+        let start = Instant::now();
+        let mut meter = Meter::new(start, false);
+        meter.on_work(50_000);
+        (1..=6).for_each(|span| meter.advance(start + METER_SPAN * span));
+        let taken = |meter: &mut Meter| (0..).take_while(|_| meter.on_window_update().is_ok()).count() as u32;
+        assert_eq!(taken(&mut meter), WINDOW_UPDATE_COUNT_MAX + 50_000 * IDLE_COUNT_PER_WORK);
+        meter.advance(start + METER_SPAN * 7);
+        assert_eq!(taken(&mut meter), WINDOW_UPDATE_COUNT_MAX, "only once");
     }
 
     #[test]

@@ -49,7 +49,7 @@ impl Size {
     /// For every change.
     pub const SHORT: Size = Size { watchers: 2000, stall: Duration::from_secs(6) };
     /// For an evening.
-    pub const LONG: Size = Size { watchers: 10_000, stall: Duration::from_secs(45) };
+    pub const LONG: Size = Size { watchers: 10_000, stall: Duration::from_secs(60) };
 }
 
 /// Runs it.
@@ -85,7 +85,12 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
     let (mut told, mut count) = (0, 0);
     for stream in streams.into_iter().chain(stalled) {
         count += stream.watchers;
-        told += stream.check(&written)?;
+        told += stream.check(&written).map_err(|failure| {
+            Failure::Wrong(format!(
+                "{failure}; the server's last warning: {:?}",
+                server.log().iter().rfind(|line| line.contains("warn"))
+            ))
+        })?;
     }
     let each = (beside - 2 * alone).max(0) / STALLED as i64;
     let numbers = format!(
