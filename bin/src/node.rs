@@ -250,11 +250,11 @@ impl Node {
             let piggyback = self.piggyback.borrow();
             let held = piggyback.is_holding().then(|| piggyback.patience(Instant::now()).unwrap_or_default());
             held.into_iter().chain(self.pause_of_snapshots()).min()
-        } else if self.slice.get() == Slice::None && self.waits_for_writes() {
+        } else if let Some(pause) = self.pause_of_long_reads() {
             // Tasks that ring each other must not keep the write from the disk.
             self.runtime.yield_to_io().await;
             self.yield_to_disk();
-            Some(self.precedence.borrow().left())
+            Some(pause)
         } else {
             self.yield_to_disk();
             return self.runtime.yield_to_io().await;
@@ -266,14 +266,14 @@ impl Node {
     fn settle_precedence(&self, now: Instant, left_over: bool) {
         let cores = self.cores.borrow();
         let has_long_reads = left_over && cores.front.has_long_reads();
-        let writes = if has_long_reads { cores.replica.pending() } else { 0 };
+        let writes = has_long_reads.then(|| cores.replica.pending());
         self.slice.set(self.precedence.borrow_mut().slice(now, writes));
     }
 
-    /// Whether writes are under way for which this core can do nothing now.
-    fn waits_for_writes(&self) -> bool {
+    /// For how long they stand back, if this core has nothing else to do.
+    fn pause_of_long_reads(&self) -> Option<Duration> {
         let replica = &self.cores.borrow().replica;
-        replica.pending() > 0 && !replica.has_more()
+        self.precedence.borrow().pause(Instant::now(), replica.pending()).filter(|_| !replica.has_more())
     }
 
     /// Looks at the time for as long as the process lives.

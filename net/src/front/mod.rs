@@ -269,7 +269,7 @@ pub struct Front {
     looked_at: Option<Instant>,
     /// Calls that are answered when reclaim is finished.
     finishing: Vec<Finishing>,
-    /// What is left of this turn for streams of messages.
+    /// The pace of snapshots.
     throttle: throttle::Throttle,
     /// Those that wait for their next slice; who came last had least, and is first.
     throttled: VecDeque<Task>,
