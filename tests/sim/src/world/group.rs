@@ -49,6 +49,7 @@ impl World {
     /// The node stands still for so long, as if it were stopped by a signal.
     pub fn pause(&mut self, time: Duration) {
         let until = self.now + time;
+        self.trace.note(format_args!("node {} stands still until {}\n", self.at, until.as_micros()));
         self.loyalty.paused(self.at, self.nodes[self.at].clock.show(until));
         self.nodes[self.at].paused_until = until;
     }

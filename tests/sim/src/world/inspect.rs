@@ -83,6 +83,8 @@ impl World {
                 return Ok(());
             }
         }
+        // Another core may still be standing from before the peace, for long enough that a lease runs out behind the dump.
+        self.drain_watchers()?;
         let model = self.judge.model().clone();
         let mut reader = Reader::new(&model);
         loop {
