@@ -8,10 +8,11 @@
 //! unknown. Without a leader the batch waits for one, and for a history that is behind; what waits there too long was never
 //! proposed.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use raft::{EntryKind, ProposeError, Term};
 
 use super::passage::Passages;
@@ -63,7 +64,7 @@ impl Proposals {
             batch: Vec::new(),
             ends: Vec::new(),
             next: first,
-            waiting: HashMap::new(),
+            waiting: HashMap::default(),
             deadlines: VecDeque::new(),
             sent: VecDeque::new(),
             lost: Vec::new(),

@@ -3,10 +3,11 @@
 //! Reading a cold record takes two steps: the chunk's table (kept once read), then the record's own bytes. The
 //! caller asks again after each completion until the record is there.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use foldhash::HashMap;
 
 use crate::mvcc::history::chunk::Table;
 use crate::mvcc::history::directory::ChunkInfo;

@@ -7,7 +7,7 @@
 //! record. The book is bounded and lost at restart: a key without an entry starts a new bottom, its older records stay
 //! reachable through `prev`, and no answer depends on it.
 
-use std::collections::HashMap;
+use foldhash::HashMap;
 
 use crate::types::Seq;
 
