@@ -23,6 +23,10 @@ pub fn entry(index: usize) -> Option<&'static StaticField> {
 
 /// Lowest index whose name is `text`, and whether its value equals `value`.
 pub fn find(text: &str, value: &[u8]) -> Option<(usize, bool)> {
+    // Each answer has two of these, and for a peer that keeps no table they are looked up each time.
+    if text.starts_with("grpc-") {
+        return None;
+    }
     let mut by_name = None;
     for (at, field) in STATIC.iter().enumerate().filter(|(_, field)| field.text == text) {
         if field.value.as_bytes() == value {
