@@ -56,6 +56,8 @@ pub struct Link {
     stream: RefCell<Option<Stream>>,
     /// The socket takes no more for now, or there are news.
     bell: Wake,
+    /// The member has called.
+    sign_of_life: Wake,
     ended: Cell<bool>,
     counts: Peer,
     /// When the way there and back was looked at.
@@ -102,6 +104,7 @@ impl Link {
             out: RefCell::default(),
             stream: RefCell::default(),
             bell: Wake::default(),
+            sign_of_life: Wake::default(),
             ended: Cell::new(false),
             counts: node.metrics.peer(to),
             measured: Cell::default(),
@@ -117,6 +120,11 @@ impl Link {
         if *self.urls.borrow() != urls {
             *self.urls.borrow_mut() = urls.to_vec();
         }
+    }
+
+    /// The member has called, so it is there: a pause before the next attempt ends.
+    pub fn on_called(&self) {
+        self.sign_of_life.ring();
     }
 
     /// Nobody is to be reached there any more.
@@ -215,7 +223,9 @@ impl Link {
             if let Err(error) = outcome {
                 complaints.log(node, self, &error);
             }
-            node.runtime.sleep(pause.saturating_sub(begun.elapsed())).await;
+            // The shortest pause is kept, or two that welcome and drop each other would never rest.
+            node.runtime.sleep(PAUSE.0.saturating_sub(begun.elapsed())).await;
+            node.runtime.in_time(pause.saturating_sub(begun.elapsed()), self.sign_of_life.wait()).await;
             pause = (pause * 2).min(PAUSE.1);
         }
     }

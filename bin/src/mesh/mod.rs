@@ -149,8 +149,14 @@ impl Mesh {
         }
     }
 
-    /// A member called and said where it is: it is answered there, too.
+    /// A member called and said where it is: it is answered at once, and there too.
     fn meet(&self, roster: &Roster, caller: &Hello) {
+        self.links
+            .borrow()
+            .get(&caller.from)
+            .into_iter()
+            .flat_map(Links::both)
+            .for_each(|link| link.on_called());
         let mut told = self.told.borrow_mut();
         let has_room = told.len() < STRANGERS_MAX || told.contains_key(&caller.from);
         if (has_room || roster.get(caller.from).is_some()) && !caller.peer_urls.is_empty() {
