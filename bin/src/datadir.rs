@@ -311,11 +311,11 @@ impl DataDir {
         }
     }
 
-    /// Whether another member's state, if one waits to be installed, has room beside itself.
+    /// Whether there is some room for the index of another member's state, if one waits to be installed.
     pub fn has_room_to_install(&self) -> bool {
-        let waiting = fs::metadata(self.path.join(FileName::Incoming.path())).map_or(0, |file| file.len());
+        const WORTH_TRYING: u64 = 1 << 20;
         let free = || File::open(&self.path).and_then(|dir| free_bytes(&dir));
-        waiting == 0 || free().is_ok_and(|free| free >= waiting)
+        !self.path.join(FileName::Incoming.path()).exists() || free().is_ok_and(|free| free >= WORTH_TRYING)
     }
 
     /// Who the member is.

@@ -223,7 +223,7 @@ fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Result<Prepared,
         let is_ready = if goes_alone { go_on_alone(settings.clone(), &disks, log)? } else { Ok(()) };
         goes_alone &= is_ready.is_err();
         let outcome = match is_ready {
-            // It would fill the disk once more, and what it leaves there takes its time to go.
+            // It would read all of that state once more, in vain.
             Ok(()) if said.is_some() && !dir.has_room_to_install() => {
                 Err(open::Error::Transfer(install::Error::NoRoom))
             }

@@ -123,12 +123,7 @@ pub fn open(
 ) -> Result<Opened, Error> {
     let mut warnings = Vec::new();
     let mut discarded = None;
-    let installed = match install::install(disk, config.history, config.map) {
-        // What was begun takes room from the next attempt.
-        Err(error @ install::Error::NoRoom) => {
-            remove_strays(&config, disk)?;
-            return Err(Error::Transfer(error));
-        }
+    let installed = match install::install(disk, config.map) {
         Err(error @ install::Error::Damaged(_)) => {
             install::discard(disk).map_err(Error::Transfer)?;
             discarded = Some(error);
@@ -232,14 +227,6 @@ fn recover(
     let found = wal::recover(disk, identity, applied, Voters::Group).ok();
     let has_joined = |found: &Recovered| newest_voters(config, found, members.cloned()) == Ok(Voters::Group);
     found.filter(has_joined).ok_or(Error::Log(refused))
-}
-
-/// Removes history files that the newest checkpoint does not name.
-fn remove_strays(config: &Config, disk: &mut dyn Disk) -> Result<(), Error> {
-    let opened = map::open(disk, None, config.map).map_err(Error::Index)?;
-    let found = Payload::found(&opened).map_err(Error::Mismatch)?;
-    let held = open_store(config, disk, opened.writer, found)?;
-    held.store.history().remove_strays(disk).map_err(Error::History)
 }
 
 /// Who else holds copies of what this member acknowledged, as far as the index knows. Whoever is wrong about it says

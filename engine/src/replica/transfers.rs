@@ -37,8 +37,8 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(20);
 /// How long a member without room for a state leaves what there is to its log.
 const ROOM_AFTER: Duration = Duration::from_secs(5);
 
-/// A member that has all of a state is back, and asks for what came behind it, within this time. It writes the state once
-/// more, with an index: some minutes for a hundred gigabytes.
+/// A member that has all of a state is back, and asks for what came behind it, within this time. It reads the state once,
+/// for its index: some minutes for a hundred gigabytes.
 const BACK_AFTER: Duration = Duration::from_secs(1800);
 
 /// Records that one piece looks at. After a compaction most may be dead, and those add nothing to its bytes.
@@ -58,17 +58,23 @@ pub struct Transfers {
     sent: Vec<Sent>,
     /// What is on its way here.
     spool: Option<Spool>,
+    /// Files of those that were given up: they leave their room to others, and their names to the next one.
+    litter: Vec<FileName>,
+    /// What the one operation under way is about.
+    busy: Option<Busy>,
     next_id: u64,
-    /// The file is there.
-    has_file: bool,
-    /// It is being removed.
-    removing: bool,
     /// There was no room for it; nothing is taken before this time.
     full_until: Option<Instant>,
     /// Position of the log's mark, once raft has taken the state for its own: nothing from there on counts before the
     /// member is opened again.
     mark: Option<LogPosition>,
     messages: VecDeque<Message>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Busy {
+    Spool,
+    Litter,
 }
 
 /// A transfer that has arrived.
@@ -138,18 +144,25 @@ impl Transfers {
         self.messages.pop_front()
     }
 
-    /// The next operation on the file. One that was given up leaves its room to others.
+    /// The next operation on files.
     pub fn poll(&mut self) -> Option<(Token, Op)> {
-        if self.removing {
+        if self.busy.is_some() {
             return None;
         }
-        if let Some(spool) = &mut self.spool {
-            return spool.poll();
-        }
-        self.removing = std::mem::take(&mut self.has_file);
-        self.next_id += u64::from(self.removing);
-        let token = Token { owner: Owner::Incoming, id: self.next_id };
-        self.removing.then_some((token, Op::Remove { file: FileName::Incoming }))
+        let (busy, op) = match self.litter.pop() {
+            Some(file) => (Busy::Litter, Op::Remove { file }),
+            None => (Busy::Spool, self.spool.as_ref()?.op()?.clone()),
+        };
+        self.busy = Some(busy);
+        self.next_id += 1;
+        Some((Token { owner: Owner::Incoming, id: self.next_id }, op))
+    }
+
+    /// Throws away what is on its way here.
+    fn give_up(&mut self) {
+        assert_eq!(self.mark, None, "raft counts on it");
+        self.litter.extend(self.spool.take().iter().flat_map(Spool::files));
+        self.busy = self.busy.and(Some(Busy::Litter));
     }
 
     /// Whether raft has the news of a state that is not installed yet.
@@ -356,13 +369,10 @@ impl Replica {
         let known = |spool: &Spool| spool.number == number && spool.meta.from.0 == from;
         let spool = match &mut self.transfers.spool {
             Some(spool) if known(spool) => spool,
-            // One operation of the old one may be under way; its end would be taken for the new one's.
-            Some(spool) if spool.is_busy() => return,
             _ if piece.at() != Seq(0) => return self.tell_taken(from, number, Seq(0)),
-            other => {
-                let first_id = other.as_ref().map_or(self.transfers.next_id, Spool::next_id);
-                let exists = std::mem::replace(&mut self.transfers.has_file, true);
-                other.insert(Spool::new(meta, number, exists, first_id))
+            _ => {
+                self.transfers.give_up();
+                self.transfers.spool.insert(Spool::new(meta, number, self.store.history().successor()))
             }
         };
         if let Some(next) = spool.take(&piece) {
@@ -413,11 +423,9 @@ impl Replica {
         let Some(spool) = &mut self.transfers.spool else { return };
         if spool.stage() != Stage::Whole {
             let Body::Snapshot { meta } = &spool.meta.payload else { unreachable!("it came with one") };
-            if spool.stage() == Stage::Gathering && meta.index <= self.raft.commit_index() && !spool.is_busy()
-            {
-                // Another leader still had the log from here on. The file goes, and may be long.
-                self.transfers.next_id = spool.next_id();
-                self.transfers.spool = None;
+            if spool.stage() == Stage::Gathering && meta.index <= self.raft.commit_index() {
+                // Another leader still had the log from here on.
+                self.transfers.give_up();
             }
             return;
         }
@@ -430,8 +438,7 @@ impl Replica {
         let (before, index) = (self.conf_index, spool.head.as_ref().expect("all is here").members.index);
         if index < before {
             // Back to an older configuration? The leader will have a newer state.
-            self.transfers.spool = None;
-            return;
+            return self.transfers.give_up();
         }
         self.conf_index = index;
         let meta = spool.meta.clone();
@@ -440,8 +447,7 @@ impl Replica {
         if !self.transfers.is_installing() {
             // Its time is over, or the log has all of it.
             self.conf_index = before;
-            self.transfers.spool = None;
-            return;
+            return self.transfers.give_up();
         }
         // Not before: raft would be sent what comes behind a state that it has not heard of, and refuse it.
         let spool = self.transfers.spool.as_ref().expect("it is being installed");
@@ -449,32 +455,25 @@ impl Replica {
         self.tell_taken(to, number, next);
     }
 
-    /// An operation on the file has ended.
+    /// An operation on files has ended.
     pub(super) fn on_incoming(&mut self, outcome: Outcome) -> Result<(), Fatal> {
-        let installing = self.transfers.is_installing();
-        if std::mem::take(&mut self.transfers.removing) {
-            return match outcome {
-                // There was not even room to create it.
-                Err(error) if error.is_missing() => Ok(()),
-                outcome => outcome.map(drop).map_err(|error| Fatal::Index(MapError::Disk(error))),
-            };
-        }
-        let Some(spool) = &mut self.transfers.spool else { return Ok(()) };
-        let taken = match spool.on_completed(outcome) {
-            Ok(taken) => taken,
-            // There is no room for it: the leader sends it again, or gives up after a while and begins anew.
-            Err(error) if error.is_full() && !installing => {
-                self.transfers.full_until = Some(self.next_tick + ROOM_AFTER);
-                self.transfers.next_id = spool.next_id();
-                self.transfers.spool = None;
-                return Ok(());
+        match (self.transfers.busy.take().expect("an operation was under way"), outcome) {
+            (Busy::Spool, Ok(_)) => {
+                let spool = self.transfers.spool.as_mut().expect("it was not given up");
+                let (to, number) = (spool.meta.from.0, spool.number);
+                if let Some(next) = spool.on_done() {
+                    self.tell_taken(to, number, next);
+                }
             }
-            Err(error) => return Err(Fatal::Index(MapError::Disk(error))),
-        };
-        self.transfers.next_id = spool.next_id();
-        if let Some(next) = taken {
-            let (to, number) = (spool.meta.from.0, spool.number);
-            self.tell_taken(to, number, next);
+            // The leader sends it again, or gives up after a while and begins anew.
+            (Busy::Spool, Err(error)) if error.is_full() && !self.transfers.is_installing() => {
+                self.transfers.full_until = Some(self.next_tick + ROOM_AFTER);
+                self.transfers.give_up();
+            }
+            (Busy::Litter, Ok(_)) => {}
+            // It did not come to that file, or that was its last write.
+            (Busy::Litter, Err(error)) if error.is_missing() || error.is_full() => {}
+            (_, Err(error)) => return Err(Fatal::Index(MapError::Disk(error))),
         }
         Ok(())
     }
@@ -491,7 +490,7 @@ fn next_piece<W: WritePages>(sending: &mut Sending, store: &Store<W>) -> Result<
         None => *sending.floor_last.insert(history.last_seq_at(floor)?),
     };
     let (at, last) = (sending.next, sending.head.last_seq);
-    let (mut bytes, mut behind, mut looked) = (Vec::new(), at, 0);
+    let (mut bytes, mut behind, mut looked) = (Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 8), at, 0);
     // What is cold ends a piece that has something in it, and is fetched for the next.
     let mut look = || -> Result<bool, Cold> {
         let run = history.run(behind)?;

@@ -13,6 +13,7 @@ use crate::disk::Disk;
 use crate::lease::record::{self as lease, Lease, TTL_MAX};
 use crate::map;
 use crate::members::record::Row;
+use crate::mvcc::history::import::Import;
 use crate::mvcc::history::record::{self, Change, NewRecord, Record};
 use crate::mvcc::history::{self, jump::Jumps};
 use crate::mvcc::index::table::Table;
@@ -93,14 +94,15 @@ pub fn restore(
     let opened = map::open_anew(disk, map::Limits::default()).map_err(install::Error::Index)?;
     // The image lacks what its compaction removed, and may have some of it: reclaim finds out, as after a compaction.
     let floor = Revision::NEVER_COMPACTED;
-    let build = Build::begin(disk, opened.writer, history::Config::default(), floor)?;
-    let mut versions = Versions::new(build);
+    let mut versions = Versions::new(Build::begin(opened.writer, floor));
     database.each("key", |key, value| {
         versions.add(key, value)?;
-        versions.build.flush(disk).map_err(Error::from)
+        versions.flush(disk)
     })?;
     let state = state(database, versions.last.0, founding.bump)?;
-    let mut build = versions.finish(state.revision)?;
+    versions.end(state.revision)?;
+    versions.flush(disk)?;
+    let Versions { mut build, history, .. } = versions;
     put_leases(database, &mut build)?;
     put_alarms(database, &mut build)?;
     for (key, value) in users(database)?.rows() {
@@ -112,7 +114,7 @@ pub fn restore(
     let applied = EntryId { index: founding.founders.len() as u64, term: FOUNDING_TERM };
     let voters = founding.founders.iter().map(|founder| MemberId(founder.id));
     let members = Members { conf_state: ConfState::new(voters, []), index: applied.index };
-    build.finish(disk, state, applied, &members)?;
+    build.finish(disk, history.chunks(), state, applied, &members)?;
     // Nobody has promised anything yet, so that nothing can be missing.
     let mut log = wal::recover(disk, founding.identity, applied, Voters::Single).map_err(Error::Log)?;
     log.hard_state.term = FOUNDING_TERM;
@@ -123,6 +125,7 @@ pub fn restore(
 /// The history on its way, row by row.
 struct Versions {
     build: Build,
+    history: Import,
     jumps: Jumps,
     /// The last record: the row behind it tells whether it ends its transaction.
     unsealed: Vec<u8>,
@@ -132,7 +135,8 @@ struct Versions {
 
 impl Versions {
     fn new(build: Build) -> Versions {
-        Versions { build, jumps: Jumps::default(), unsealed: Vec::new(), last: (Revision(0), 0) }
+        let history = Import::new(history::Config::default(), 1);
+        Versions { build, history, jumps: Jumps::default(), unsealed: Vec::new(), last: (Revision(0), 0) }
     }
 
     fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
@@ -174,17 +178,28 @@ impl Versions {
     fn seal(&mut self, ends_transaction: bool) -> Result<(), Error> {
         if !self.unsealed.is_empty() {
             record::seal(&mut self.unsealed, ends_transaction);
-            self.build.add(&Record::trusted(&self.unsealed))?;
+            let record = Record::trusted(&self.unsealed);
+            self.build.add(&record)?;
+            assert!(self.history.add(&record), "the index took record {}", record.seq());
             self.unsealed.clear();
         }
         Ok(())
     }
 
-    /// The store with all versions, where `revision` is the newest.
+    /// Writes the chunks that are full.
+    fn flush(&mut self, disk: &mut dyn Disk) -> Result<(), Error> {
+        while let Some(op) = self.history.poll() {
+            disk.run(op)
+                .map_err(|error| if error.is_full() { install::Error::NoRoom } else { error.into() })?;
+        }
+        Ok(())
+    }
+
+    /// That was all, and `revision` is the newest.
     ///
     /// That may be compacted, and then a deletion before it is dead. But a history ends with a record that reclaim leaves
     /// there, and a deletion of that revision itself is one: so the last one is said again.
-    fn finish(mut self, revision: Revision) -> Result<Build, Error> {
+    fn end(&mut self, revision: Revision) -> Result<(), Error> {
         let last = (!self.unsealed.is_empty()).then(|| Record::trusted(&self.unsealed));
         if let Some(last) = last.filter(|last| last.is_tombstone() && last.main() < revision) {
             let deleted = last.wire().to_vec();
@@ -193,7 +208,8 @@ impl Versions {
             self.add(&RowKey::new(revision, 0, true), &deleted)?;
         }
         self.seal(true)?;
-        Ok(self.build)
+        self.history.end();
+        Ok(())
     }
 }
 

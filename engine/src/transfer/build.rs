@@ -1,14 +1,16 @@
-//! A store out of records in order: the history as it is written, the index along with it, one checkpoint at the end.
+//! A store out of an imported history: the index record by record, and one checkpoint at the end.
 //!
 //! Nothing that was there before is touched until that checkpoint is durable, and then it goes.
+
+use std::collections::BTreeSet;
 
 use super::install::Error;
 use crate::disk::{Disk, FileName};
 use crate::lease::record as lease;
 use crate::map;
-use crate::mvcc::history::chunk::Packed;
+use crate::mvcc::history::Mark;
+use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::record::Record;
-use crate::mvcc::history::{self, History};
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{Index, Root};
@@ -22,40 +24,17 @@ use crate::wal::EntryId;
 /// A store being built.
 pub struct Build {
     index: Index<map::Writer>,
-    history: History,
-    /// Files of the history before.
-    old: Vec<u64>,
     floor: Revision,
-    packed: Option<Packed>,
     last: (Seq, Revision),
 }
 
 impl Build {
     /// An empty one, in pages of `writer`, which has none of a tree yet. Records that are dead at `floor` will be missing.
-    pub fn begin(
-        disk: &mut dyn Disk,
-        writer: map::Writer,
-        config: history::Config,
-        floor: Revision,
-    ) -> Result<Build, Error> {
-        let segment = |(file, _): &(FileName, u64)| match file {
-            FileName::History(segment) => Some(*segment),
-            _ => None,
-        };
-        let old: Vec<u64> = disk.list()?.iter().filter_map(segment).collect();
-        let newest = old.iter().copied().max().unwrap_or(0);
-        // Nobody reads this history: it is opened again.
-        let config = history::Config { resident_bytes: 0, ..config };
-        let mut build = Build {
-            index: Index::new(writer, Root::EMPTY),
-            history: History::begin_import(config, newest),
-            old,
-            floor,
-            packed: None,
-            last: (Seq(0), Revision::INITIAL),
-        };
+    pub fn begin(writer: map::Writer, floor: Revision) -> Build {
+        let mut build =
+            Build { index: Index::new(writer, Root::EMPTY), floor, last: (Seq(0), Revision::INITIAL) };
         build.row(Table::Misc, b"format", &[1]);
-        Ok(build)
+        build
     }
 
     /// The last record, and its revision.
@@ -73,19 +52,13 @@ impl Build {
         self.index.put_row(table, key, value).expect("all pages of a new tree are in memory");
     }
 
-    /// The next record: into a chunk, and into the index.
+    /// Indexes the next record.
     pub fn add(&mut self, record: &Record<'_>) -> Result<(), Error> {
         let (seq, main) = (record.seq(), record.main());
         if seq <= self.last.0 || main < self.last.1 {
             return Err(Error::Damaged(format!("record {seq} of revision {main} behind {:?}", self.last)));
         }
         self.last = (seq, main);
-        let full = |packed: &Packed| {
-            packed.region() + record.padded_len() > self.history.chunk_bytes() || !packed.reaches(seq, main)
-        };
-        if self.packed.as_ref().is_some_and(full) {
-            self.pack();
-        }
         let older = self.index.get(record.key()).expect("all pages are in memory");
         // The sender leaves out what is dead: by halves it could bring a deleted key back. A tombstone of the floor itself is
         // alive, also where its own revision wrote the key again.
@@ -94,11 +67,10 @@ impl Build {
         if main <= self.floor && (replaced || (tombstone && main < self.floor)) {
             return Err(Error::Damaged(format!("record {seq} of revision {main} is dead at {}", self.floor)));
         }
-        self.packed.get_or_insert_with(|| Packed::new(seq, main)).push(record);
-        let (key, fields) = (record.key().to_vec(), record.fields());
+        let (key, fields) = (record.key(), record.fields());
         let kept = older.filter(|_| tombstone);
         let lease = LeaseId(fields.lease);
-        self.attach(&key, older.map_or(LeaseId::NONE, |older| older.lease), lease);
+        self.attach(key, older.map_or(LeaseId::NONE, |older| older.lease), lease);
         let entry = KeyEntry {
             seq,
             modified: main,
@@ -108,7 +80,7 @@ impl Build {
             lease,
             tombstone,
         };
-        self.index.put(&key, &entry).expect("all pages are in memory");
+        self.index.put(key, &entry).expect("all pages are in memory");
         Ok(())
     }
 
@@ -125,41 +97,30 @@ impl Build {
         }
     }
 
-    fn pack(&mut self) {
-        if let Some(packed) = self.packed.take() {
-            self.history.import(packed);
-        }
-    }
-
-    /// Carries out what the history has to write.
-    pub fn flush(&mut self, disk: &mut dyn Disk) -> Result<(), Error> {
-        while let Some((token, op)) = self.history.poll_disk() {
-            let outcome = disk.run(op);
-            self.history.on_completed(token, outcome).map_err(Error::History)?;
-        }
-        // What waits for room stays in memory: no more of it.
-        if self.history.is_full() { Err(Error::NoRoom) } else { Ok(()) }
-    }
-
-    /// History first, then the index with its one meta page. The newest revisions may be without records.
+    /// Writes the index with its one meta page. The `chunks` of its records are durable; the newest revisions may be without
+    /// records.
     pub fn finish(
         mut self,
         disk: &mut dyn Disk,
+        chunks: &[ChunkInfo],
         state: State,
         applied: EntryId,
         members: &Members,
     ) -> Result<(), Error> {
-        self.pack();
-        self.history.end_import(state.revision);
-        let mark = self.history.begin_checkpoint();
-        self.flush(disk)?;
-        assert!(self.history.is_stable(), "a write that has no room is an error");
-        let chunks: Vec<_> = self.history.records().chunks().copied().collect();
+        assert!(state.revision >= self.last.1, "{state:?} behind {:?}", self.last);
+        let segment = |(file, _): &(FileName, u64)| match file {
+            FileName::History(segment) => Some(*segment),
+            _ => None,
+        };
+        let mut others: BTreeSet<u64> = disk.list()?.iter().filter_map(segment).collect();
+        let segment = others.last().map_or(0, |newest| newest + 1);
+        let mark = Mark { last_seq: self.last.0.0, last_main: state.revision.0, segment, ..Mark::default() };
         for info in chunks {
             self.row(Table::HistorySegment, &info.key(), &info.encode());
+            others.remove(&info.segment);
         }
         self.row(Table::Misc, store::MEMBERS_ROW, &members.encode());
-        let let_go = std::mem::take(&mut self.old);
+        let let_go = others.into_iter().collect();
         let saved = Saved { marked: self.floor, let_go, ..Saved::default() };
         self.row(Table::Misc, reclaim::ROW, &saved.encode());
         let root = self.index.root();
@@ -198,7 +159,7 @@ mod tests {
         let limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
         let mut disk = MemDisk::new();
         let writer = map::open(&mut disk, None, limits).unwrap().writer;
-        let mut build = Build::begin(&mut disk, writer, history::Config::default(), floor).unwrap();
+        let mut build = Build::begin(writer, floor);
         let mut sent = 0;
         for seq in (1..=floor_last.0).map(Seq) {
             let record = view.history.record(seq).unwrap().unwrap();
@@ -218,9 +179,9 @@ mod tests {
         let mut disk = MemDisk::new();
         let writer = map::open(&mut disk, None, limits).unwrap().writer;
         let floor = Revision::NEVER_COMPACTED;
-        let build = Build::begin(&mut disk, writer, history::Config::default(), floor).unwrap();
+        let build = Build::begin(writer, floor);
         let state = State { revision: Revision(9), compacted: Revision(9) };
-        build.finish(&mut disk, state, EntryId { index: 1, term: 1 }, &Members::default()).unwrap();
+        build.finish(&mut disk, &[], state, EntryId { index: 1, term: 1 }, &Members::default()).unwrap();
         let found = Payload::found(&map::open(&mut disk, None, limits).unwrap()).unwrap().unwrap();
         assert_eq!((found.state, found.mark.last_main), (state, 9));
     }

@@ -1,24 +1,24 @@
 //! A committed spool becomes the store, when the member is opened.
 //!
-//! The new history goes to new files and the new index to free pages; both are durable before one meta page is written,
-//! and until then the old state is whole. What dies before that leaves stray files and pages that nothing names.
+//! The new history is in files of its own already. It is read once, and its index goes to free pages; that is durable before
+//! one meta page is written, and until then the old state is whole.
+
+use std::collections::BTreeMap;
 
 use super::build::Build;
-use super::piece::{self, Head, PREFIX, Piece};
+use super::piece::{Head, PREFIX, Piece};
 use crate::disk::{self, Disk, DiskError, FileName, Op};
 use crate::map::{self, MapError};
-use crate::mvcc::history::{self, OpenError};
+use crate::mvcc::history::run::{run, verify};
 use crate::replica::payload::Payload;
 
 /// Why it could not be installed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The file.
+    /// A file.
     Disk(DiskError),
     /// The index.
     Index(MapError),
-    /// The history.
-    History(OpenError),
     /// There is no room for it beside what the member had; to be tried again when there is.
     NoRoom,
     /// What the member had cannot be read.
@@ -38,7 +38,6 @@ impl std::fmt::Display for Error {
         match self {
             Error::Disk(error) => error.fmt(f),
             Error::Index(error) => error.fmt(f),
-            Error::History(error) => error.fmt(f),
             Error::Store(what) => f.write_str(what),
             Error::NoRoom => f.write_str("the disk has no room for the state received from another member"),
             Error::Damaged(what) => write!(f, "the state received from another member is damaged: {what}"),
@@ -51,11 +50,7 @@ impl std::error::Error for Error {}
 /// Installs what a transfer left, if it was committed and the index is not beyond it, and removes the file.
 ///
 /// Waits for the disk; call it before the index is opened. Returns the entry the state then holds, if one was installed.
-pub fn install(
-    disk: &mut dyn Disk,
-    history: history::Config,
-    limits: map::Limits,
-) -> Result<Option<u64>, Error> {
+pub fn install(disk: &mut dyn Disk, limits: map::Limits) -> Result<Option<u64>, Error> {
     let Some((_, len)) = disk.list()?.into_iter().find(|(file, _)| *file == FileName::Incoming) else {
         return Ok(None);
     };
@@ -67,7 +62,7 @@ pub fn install(
             let has = found.map_or(0, |payload| payload.applied.index);
             let index = head.applied.index;
             if index > has {
-                build(disk, len, &head, history, opened.writer)?;
+                build(disk, len, &head, opened.writer)?;
             }
             (index > has).then_some(index)
         }
@@ -76,13 +71,13 @@ pub fn install(
     Ok(installed)
 }
 
-/// Removes what a transfer left. The log says that its state was never installed, if it says anything of it.
+/// Removes the spool; its history is strays then, unless it was installed. The log says that it never was, if it says anything of it.
 pub fn discard(disk: &mut dyn Disk) -> Result<(), Error> {
     disk.run(Op::Remove { file: FileName::Incoming })?;
     Ok(())
 }
 
-/// The head of a spool whose last piece is its commit. Pieces are counted off from the beginning, because records hold
+/// The head of a spool whose last piece is its commit. Pieces are counted off from the beginning, because rows hold
 /// what clients stored, and that may look like a commit.
 fn committed(disk: &mut dyn Disk, len: u64) -> Result<Option<Box<Head>>, Error> {
     let (mut last, mut at) = (0, 0);
@@ -124,23 +119,20 @@ fn read_prefix(disk: &mut dyn Disk, at: u64) -> Result<[u8; PREFIX], DiskError> 
     Ok(prefix[..].try_into().expect("a prefix was read"))
 }
 
-fn build(
-    disk: &mut dyn Disk,
-    len: u64,
-    head: &Head,
-    config: history::Config,
-    writer: map::Writer,
-) -> Result<(), Error> {
-    let mut build = Build::begin(disk, writer, config, head.floor)?;
-    let (_, mut at) = read_piece(disk, 0, len)?;
-    while let (Piece::Records { bytes, .. }, next) = read_piece(disk, at, len)? {
-        at = next;
-        for record in piece::records(&bytes) {
-            let record =
-                record.ok_or_else(|| Error::Damaged(format!("a record of the piece before {at}")))?;
-            build.add(&record)?;
+fn build(disk: &mut dyn Disk, len: u64, head: &Head, writer: map::Writer) -> Result<(), Error> {
+    let (_, at) = read_piece(disk, 0, len)?;
+    let (Piece::Chunks(chunks), _) = read_piece(disk, at, len)? else {
+        return Err(Error::Damaged("it does not say where its records are".into()));
+    };
+    let lens: BTreeMap<FileName, u64> = disk.list()?.into_iter().collect();
+    let mut build = Build::begin(writer, head.floor);
+    for info in &chunks {
+        if lens.get(&info.file()).is_none_or(|len| len.saturating_sub(info.offset) < info.region.into()) {
+            return Err(Error::Damaged(format!("{} is missing or too short", info.file())));
         }
-        build.flush(disk)?;
+        let data = disk::read(disk, info.file(), info.offset, info.region as usize)?;
+        let table = verify(info, &data).map_err(|error| Error::Damaged(error.to_string()))?;
+        run(&table, &data, info.first_seq, info.last_seq).try_for_each(|record| build.add(&record))?;
     }
     let (last_seq, last_main) = build.last();
     if last_seq != head.last_seq || last_main > head.state.revision {
@@ -149,7 +141,7 @@ fn build(
     for (table, key, value) in &head.rows {
         build.row(*table, key, value);
     }
-    build.finish(disk, head.state, head.applied, &head.members)
+    build.finish(disk, &chunks, head.state, head.applied, &head.members)
 }
 
 #[cfg(test)]

@@ -2,13 +2,13 @@
 //!
 //! ```text
 //!   leader                                     follower
-//!   pins: revision, compaction, applied  ──►   spool: file `incoming`, piece by piece
+//!   pins: revision, compaction, applied  ──►   spool: new files of history, the rest in `incoming`
 //!   small tables, then records in order        synced ─► raft hears of it ─► mark in the log, durable
 //!                                              ─► `commit` in the spool ─► the member is opened again,
-//!                                              and opening puts history and index in place of the old ones
+//!                                              and opening builds the index that names the new history
 //! ```
-//! Records go as they are stored, whole chunks at a time, and the follower packs them into chunks of its own and builds
-//! its index from them. Writes go on meanwhile: what comes after the pin is in the leader's log.
+//! Records go as they are stored, whole chunks at a time, and the follower packs them into chunks of its own as they
+//! arrive: each is written once. Writes go on meanwhile: what comes after the pin is in the leader's log.
 //!
 //! A piece names where it begins and where the next one does ([`Piece::at`], [`Piece::behind`]), so that one that was
 //! lost is sent again, and a connection that broke goes on where it was. Whatever happens before the meta page of the
@@ -17,13 +17,16 @@
 // Pieces as bytes.
 pub mod piece;
 
-// Pieces into the file.
+// Pieces into files.
 pub mod spool;
 
-// Records, in order, into a store.
+// Records, in order, into an index.
 pub mod build;
 
-// The file into a store.
+// The files into a store.
 pub mod install;
+
+#[cfg(test)]
+mod tests;
 
 pub use piece::{Head, Piece};

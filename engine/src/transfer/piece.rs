@@ -4,16 +4,18 @@
 //!  offset  size
 //!       0     4  length of the rest
 //!       4     4  CRC-32 of it
-//!       8     1  kind: 1 head, 2 records, 3 commit
+//!       8     1  kind: 1 head, 2 records, 3 commit, 4 chunks
 //!       9     -  head: index 8, term 8, revision 8, compaction 8, floor 8, last sequence number 8, length of members 4,
 //!                members, then rows {table 1, length of key 4, key, length of value 4, value}
 //!                records: at 8, behind 8, records as the history stores them, each padded to 8
 //!                commit: nothing
+//!                chunks: {key 8, row 52} as the index has them
 //! ```
-//! Little endian.
+//! Little endian. Messages bring the head and records; the spool holds head, chunks and commit.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::record::Record;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::State;
@@ -58,6 +60,8 @@ pub enum Piece {
         /// The records.
         bytes: Bytes,
     },
+    /// Where the receiver has put all records.
+    Chunks(Vec<ChunkInfo>),
     /// All is here, and the log says so.
     Commit,
 }
@@ -68,7 +72,7 @@ impl Piece {
         match self {
             Piece::Head(_) => Seq(0),
             Piece::Records { at, .. } => *at,
-            Piece::Commit => Seq(u64::MAX),
+            Piece::Chunks(_) | Piece::Commit => Seq(u64::MAX),
         }
     }
 
@@ -77,7 +81,7 @@ impl Piece {
         match self {
             Piece::Head(_) => Seq(1),
             Piece::Records { behind, .. } => *behind,
-            Piece::Commit => Seq(u64::MAX),
+            Piece::Chunks(_) | Piece::Commit => Seq(u64::MAX),
         }
     }
 
@@ -108,6 +112,13 @@ impl Piece {
                 out.put_slice(bytes);
             }
             Piece::Commit => out.put_u8(3),
+            Piece::Chunks(chunks) => {
+                out.put_u8(4);
+                for info in chunks {
+                    out.put_slice(&info.key());
+                    out.put_slice(&info.encode());
+                }
+            }
         }
         let len = (out.len() - PREFIX) as u32;
         let crc = crc32fast::hash(&out[PREFIX..]);
@@ -153,6 +164,10 @@ impl Piece {
                 (at < behind).then_some(Piece::Records { at, behind, bytes })
             }
             3 => Some(Piece::Commit),
+            4 => {
+                let info = |row: &[u8]| ChunkInfo::decode(row.get(..8)?, &row[8..]);
+                fields.chunks(8 + ChunkInfo::ROW).map(info).collect::<Option<_>>().map(Piece::Chunks)
+            }
             _ => None,
         }
     }

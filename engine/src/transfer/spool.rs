@@ -1,15 +1,16 @@
-//! The file that a transfer gathers in, one operation at a time.
+//! A transfer on its way to the disk: records into the files where they will stay, the rest into the file `incoming`.
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-
-use super::piece::{Head, Piece};
-use crate::disk::{DiskError, Durability, FileName, Op, Outcome, Owner, Token};
+use super::piece::{self, Head, Piece};
+use crate::disk::{Durability, FileName, Op};
+use crate::mvcc::history::import::Import;
 use crate::seeded::{self, Bug};
 use crate::types::Seq;
 
-/// A transfer on its way here.
+const FILE: FileName = FileName::Incoming;
+
+/// A transfer on its way here. Its operations are carried out one after the other.
 #[derive(Debug)]
 pub struct Spool {
     /// What it brings, as raft was told at the other end.
@@ -20,21 +21,23 @@ pub struct Spool {
     pub head: Option<Box<Head>>,
     /// Where the next piece begins.
     next: Seq,
-    /// Everything before this is in the file, and the sender knows.
+    /// The sender knows that everything before this is here.
     told: Seq,
-    offset: u64,
-    ops: VecDeque<Step>,
-    busy: Option<Step>,
-    next_id: u64,
+    history: Import,
+    /// A record made no sense, and none behind it is kept: whoever installs this finds it short, and says so.
+    is_damaged: bool,
+    /// Of `incoming`, when all steps are done.
+    len: u64,
+    steps: VecDeque<Step>,
     stage: Stage,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 enum Step {
-    Remove,
-    Create,
-    Write(Bytes, Option<Seq>),
-    Sync,
+    Disk(Op),
+    /// The sender may send more: memory holds no more than a write of what came before this.
+    Tell(Seq),
+    Reach(Stage),
 }
 
 /// How far a transfer is.
@@ -42,30 +45,25 @@ enum Step {
 pub enum Stage {
     /// Pieces are missing.
     Gathering,
-    /// All are in the file and durable.
+    /// All are in the files and durable.
     Whole,
     /// The commit is durable too: the member is to be opened again.
     Committed,
 }
 
 impl Spool {
-    /// Begins; what lay in the file before is removed if `exists`.
-    pub fn new(meta: raft::Message, number: u64, exists: bool, first_id: u64) -> Spool {
-        let mut ops = VecDeque::new();
-        if exists {
-            ops.push_back(Step::Remove);
-        }
-        ops.push_back(Step::Create);
+    /// Begins. No file of an earlier one may be left when the first operation is carried out.
+    pub fn new(meta: raft::Message, number: u64, history: Import) -> Spool {
         Spool {
             meta,
             number,
             head: None,
             next: Seq(0),
             told: Seq(0),
-            offset: 0,
-            ops,
-            busy: None,
-            next_id: first_id,
+            history,
+            is_damaged: false,
+            len: 0,
+            steps: [Step::Disk(Op::Create { file: FILE, len: 0 })].into(),
             stage: Stage::Gathering,
         }
     }
@@ -75,19 +73,14 @@ impl Spool {
         self.stage
     }
 
-    /// Number for the next operation.
-    pub fn next_id(&self) -> u64 {
-        self.next_id
-    }
-
     /// Where the next piece begins.
     pub fn next(&self) -> Seq {
         self.next
     }
 
-    /// Whether an operation is under way.
-    pub fn is_busy(&self) -> bool {
-        self.busy.is_some()
+    /// The files that it has made, or was about to.
+    pub fn files(&self) -> impl Iterator<Item = FileName> {
+        self.history.files().chain([FILE])
     }
 
     /// Takes a piece if it is the next one. Returns where the next one begins, if that needs no write first. That all is here,
@@ -99,75 +92,88 @@ impl Spool {
         }
         let again = seeded::is(Bug::TakePieceTwice) && piece.at() < self.next;
         if piece.at() != self.next && !again {
-            // One that is on its way into the file is answered when it is there.
-            return self.ops.is_empty().then_some(self.next).filter(|_| self.busy.is_none());
+            // One that is on its way to the disk is answered when it is there.
+            return self.steps.is_empty().then_some(self.next);
         }
-        if let Piece::Head(head) = piece {
-            self.head = Some(head.clone());
+        match piece {
+            Piece::Head(head) => {
+                self.head = Some(head.clone());
+                self.write(piece);
+            }
+            Piece::Records { bytes, .. } => {
+                self.is_damaged = self.is_damaged
+                    || !piece::records(bytes)
+                        .all(|record| record.is_some_and(|record| self.history.add(&record)));
+            }
+            Piece::Chunks(_) | Piece::Commit => return None,
         }
         self.next = piece.behind();
-        let told = Some(self.next).filter(|_| !self.is_complete());
-        self.ops.push_back(Step::Write(piece.encode(), told));
         if self.is_complete() {
-            self.ops.push_back(Step::Sync);
+            self.history.end();
+            self.write_history();
+            self.write_durably(&Piece::Chunks(self.history.chunks().to_vec()), Stage::Whole);
+        } else {
+            self.write_history();
+            self.steps.push_back(Step::Tell(self.next));
         }
-        None
+        self.advance()
+    }
+
+    /// The log is durable up to the end of the transfer.
+    pub fn commit(&mut self) {
+        if self.stage == Stage::Whole && self.steps.is_empty() {
+            self.write_durably(&Piece::Commit, Stage::Committed);
+        }
+    }
+
+    /// The operation that is due, until [`Spool::on_done`].
+    pub fn op(&self) -> Option<&Op> {
+        match self.steps.front()? {
+            Step::Disk(op) => Some(op),
+            step => unreachable!("{step:?} waits for nothing"),
+        }
+    }
+
+    /// It has succeeded. Returns where the next piece begins, if the sender should hear of it.
+    pub fn on_done(&mut self) -> Option<Seq> {
+        self.steps.pop_front().expect("an operation was under way");
+        self.advance()
+    }
+
+    /// Goes on to the next operation.
+    fn advance(&mut self) -> Option<Seq> {
+        let before = self.told;
+        loop {
+            match self.steps.front() {
+                Some(&Step::Tell(next)) => self.told = next,
+                Some(&Step::Reach(stage)) => self.stage = stage,
+                Some(Step::Disk(_)) | None => return (self.told != before).then_some(self.told),
+            }
+            self.steps.pop_front();
+        }
     }
 
     fn is_complete(&self) -> bool {
         self.head.as_ref().is_some_and(|head| self.next > head.last_seq)
     }
 
-    /// The log is durable up to the end of the transfer.
-    pub fn commit(&mut self) {
-        if self.stage == Stage::Whole && self.ops.is_empty() && self.busy.is_none() {
-            self.ops.extend([Step::Write(Piece::Commit.encode(), None), Step::Sync]);
-        }
+    fn write_history(&mut self) {
+        self.steps.extend(std::iter::from_fn(|| self.history.poll()).map(Step::Disk));
     }
 
-    /// The next operation.
-    pub fn poll(&mut self) -> Option<(Token, Op)> {
-        if self.busy.is_some() {
-            return None;
-        }
-        let step = self.ops.pop_front()?;
-        let file = FileName::Incoming;
-        let op = match &step {
-            Step::Remove => Op::Remove { file },
-            Step::Create => Op::Create { file, len: 0 },
-            Step::Write(data, _) => {
-                let (data, durability) = (data.clone(), Durability::Cached);
-                Op::Write { file, offset: self.offset, data, durability }
-            }
-            Step::Sync => Op::Sync { file },
-        };
-        self.busy = Some(step);
-        self.next_id += 1;
-        Some((Token { owner: Owner::Incoming, id: self.next_id }, op))
+    fn write(&mut self, piece: &Piece) {
+        let (offset, data) = (self.len, piece.encode());
+        self.len += data.len() as u64;
+        self.steps.push_back(Step::Disk(Op::Write {
+            file: FILE,
+            offset,
+            data,
+            durability: Durability::Cached,
+        }));
     }
 
-    /// It ended. Returns where the next piece begins, if the sender should hear of it.
-    pub fn on_completed(&mut self, outcome: Outcome) -> Result<Option<Seq>, DiskError> {
-        let step = self.busy.take().expect("an operation was under way");
-        match outcome {
-            // The one before did not come to it.
-            Err(error) if matches!(step, Step::Remove) && error.is_missing() => {}
-            outcome => drop(outcome?),
-        }
-        match step {
-            Step::Remove | Step::Create => Ok(None),
-            Step::Write(data, next) => {
-                self.offset += data.len() as u64;
-                self.told = next.unwrap_or(self.told);
-                Ok(next)
-            }
-            Step::Sync => {
-                self.stage = match self.stage {
-                    Stage::Gathering => Stage::Whole,
-                    _ => Stage::Committed,
-                };
-                Ok(None)
-            }
-        }
+    fn write_durably(&mut self, piece: &Piece, then: Stage) {
+        self.write(piece);
+        self.steps.extend([Step::Disk(Op::Sync { file: FILE }), Step::Reach(then)]);
     }
 }

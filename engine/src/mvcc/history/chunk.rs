@@ -376,6 +376,12 @@ impl Packed {
         Packed { bytes: vec![0; HEADER], table: Table::new(first_seq, first_main) }
     }
 
+    /// The same, with memory for a region of `len` bytes.
+    pub fn with_room(mut self, len: usize) -> Packed {
+        self.bytes.reserve_exact(len + BLOCK_SIZE);
+        self
+    }
+
     /// Bytes it would take in a file now.
     pub fn region(&self) -> usize {
         (self.bytes.len() + self.table.encoded_len()).next_multiple_of(BLOCK_SIZE)

@@ -44,6 +44,9 @@ pub mod cold;
 // Records in order, a chunk at a time.
 pub mod run;
 
+// Records from elsewhere, into files of their own.
+pub mod import;
+
 // Files in use, and files that may go.
 mod shelf;
 
@@ -62,6 +65,7 @@ use cold::{Place, Wanted};
 use directory::{ChunkInfo, Slot};
 use flush::{Flush, Progress};
 use follow::News;
+use import::Import;
 use jump::Jumps;
 use moving::{Loaded, Moves};
 use record::{Change, NewRecord, Record};
@@ -225,6 +229,11 @@ impl History {
             }
         }
         Ok(())
+    }
+
+    /// Begins the history that is to take this one's place, in files whose numbers this one will never reach.
+    pub fn successor(&self) -> Import {
+        Import::new(self.config, self.next_segment + (1 << 32))
     }
 
     /// What can be read.

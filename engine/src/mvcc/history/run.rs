@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::chunk::{Row, Table};
 use super::cold::Wanted;
-use super::directory::Slot;
+use super::directory::{ChunkInfo, Slot};
 use super::record::Record;
 use super::records::Records;
 use super::{History, OpenError, table_of};
@@ -67,18 +67,7 @@ impl History {
 
     pub(super) fn install_run(&mut self, first: Seq, data: Bytes) -> Result<(), OpenError> {
         let info = self.records.finished.of_seq(first).expect("a chunk that is read is listed").info;
-        let damaged =
-            |what: String| OpenError::Damaged(format!("{} at offset {}: {what}", info.file(), info.offset));
-        let tail = data.len() - Table::tail_len(info.records).min(data.len());
-        let table = table_of(&info, &data[tail..])?;
-        for row in table.rows_from(first) {
-            let bytes = data.get(row.offset as usize..tail).unwrap_or_default();
-            match Record::parse(bytes) {
-                Ok(record) if table.find(record.seq()) == Some(row) => {}
-                other => return Err(damaged(format!("the record at {} there is {other:?}", row.offset))),
-            }
-        }
-        let table = Arc::new(table);
+        let table = Arc::new(verify(&info, &data)?);
         if !self.take_back(first, &table, &data) {
             self.records.cold.keep_chunk(info, table, data);
         }
@@ -86,7 +75,24 @@ impl History {
     }
 }
 
-fn run<'a>(table: &'a Table, bytes: &'a [u8], from: Seq, last: Seq) -> Run<'a> {
+/// The table of a chunk that comes from the disk. Errors: it is damaged, or one of the records is.
+pub fn verify(info: &ChunkInfo, data: &[u8]) -> Result<Table, OpenError> {
+    let damaged =
+        |what: String| OpenError::Damaged(format!("{} at offset {}: {what}", info.file(), info.offset));
+    let tail = data.len() - Table::tail_len(info.records).min(data.len());
+    let table = table_of(info, &data[tail..])?;
+    for row in table.rows_from(info.first_seq) {
+        let bytes = data.get(row.offset as usize..tail).unwrap_or_default();
+        match Record::parse(bytes) {
+            Ok(record) if table.find(record.seq()) == Some(row) => {}
+            other => return Err(damaged(format!("the record at {} there is {other:?}", row.offset))),
+        }
+    }
+    Ok(table)
+}
+
+/// The records of a verified chunk, which stands for those up to `last`, from `from` on.
+pub fn run<'a>(table: &'a Table, bytes: &'a [u8], from: Seq, last: Seq) -> Run<'a> {
     Run { bytes, rows: table.rows_from(from).iter(), behind: Seq(last.0 + 1) }
 }
 

@@ -27,7 +27,8 @@ fn short_transfer() -> Vec<u8> {
         members: Members::default(),
         rows: Vec::new(),
     };
-    [Piece::Head(Box::new(head)).encode(), Piece::Commit.encode()].concat()
+    [Piece::Head(Box::new(head)).encode(), Piece::Chunks(Vec::new()).encode(), Piece::Commit.encode()]
+        .concat()
 }
 
 fn remove_logs(disk: &mut MemDisk) {
