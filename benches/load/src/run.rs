@@ -84,8 +84,23 @@ pub type Progress<'a> = &'a mut dyn FnMut(usize) -> ControlFlow<()>;
 /// The same, for as long as `progress` wants.
 pub fn run_watched(target: &Target, plan: &Plan, progress: Progress<'_>) -> io::Result<Summary> {
     let open = |_| Unary::open(target, &plan.workload);
-    let connections = (0..plan.connections).map(open).collect::<io::Result<Vec<_>>>()?;
+    let mut connections = (0..plan.connections).map(open).collect::<io::Result<Vec<_>>>()?;
+    greet(&mut connections)?;
     run_with(connections, plan, progress)
+}
+
+/// Waits until the server has said its first words to each: with ten thousand that takes a second, which is no part of a rate.
+fn greet(connections: &mut [Unary]) -> io::Result<()> {
+    let (mut crowd, end) = (Crowd::new()?, Instant::now() + DRAIN_MAX);
+    let mut is_greeted = vec![false; connections.len()];
+    while is_greeted.contains(&false) && Instant::now() < end {
+        crowd.flush(connections.iter_mut().map(Caller::socket))?;
+        for at in crowd.wait(COARSE_WAIT)? {
+            connections[at].receive(&mut |_| ())?;
+            is_greeted[at] = true;
+        }
+    }
+    Ok(())
 }
 
 /// The same over connections that are open.
