@@ -3,7 +3,8 @@
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ use engine::disk::file::FileDisk;
 use engine::disk::record::{Recorded, Recorder};
 use engine::disk::thread::LogThread;
 use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
+use engine::replica::Haste;
 use tokio::sync::oneshot;
 
 /// How log blocks are written.
@@ -102,17 +104,34 @@ impl Disks {
     }
 }
 
-/// To be called between the operations of long work: leaves the disk to the log for about as long as the work has had it, unless
-/// that `hurries`. By time, for a checkpoint may be a hundred long writes or a hundred thousand short ones.
-pub(crate) fn half_of_the_time(hurries: &AtomicBool) -> impl FnMut() {
-    /// A shorter one is not worth a pause; a longer one was the disk's own stall.
-    const STINT: (Duration, Duration) = (Duration::from_micros(250), Duration::from_millis(10));
-    let mut begun = Instant::now();
-    move || {
-        let stint = begun.elapsed();
-        if stint >= STINT.0 && !hurries.load(Ordering::Relaxed) {
-            thread::sleep(stint.min(STINT.1));
-            begun = Instant::now();
+/// The [`Haste`] of a checkpoint, as the state core tells it to the thread that writes. Relaxed: it orders nothing.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Pacer(Arc<AtomicU32>);
+
+impl Pacer {
+    pub fn set(&self, haste: Haste) {
+        // The disk is left to the log so many times as long as the checkpoint has had it.
+        let times = match haste {
+            Haste::Leisurely => 4,
+            Haste::Pressed => 1,
+            Haste::Final => 0,
+        };
+        self.0.store(times, Ordering::Relaxed);
+    }
+
+    /// To be called between operations. By time, for a checkpoint may be a hundred long writes or a hundred thousand short ones.
+    pub fn pauses(&self) -> impl FnMut() {
+        /// A shorter stint is not worth a pause.
+        const STINT_MIN: Duration = Duration::from_micros(250);
+        /// What would need a longer one was the disk's own stall.
+        const PAUSE_MAX: Duration = Duration::from_millis(10);
+        let mut begun = Instant::now();
+        move || {
+            let stint = begun.elapsed();
+            if stint >= STINT_MIN {
+                thread::sleep((stint * self.0.load(Ordering::Relaxed)).min(PAUSE_MAX));
+                begun = Instant::now();
+            }
         }
     }
 }

@@ -12,8 +12,6 @@ use std::io;
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -38,7 +36,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::branch::Branches;
 use crate::conn::Caller;
-use crate::disks::{Disks, LogFiles, Timed, half_of_the_time};
+use crate::disks::{Disks, LogFiles, Pacer, Timed};
 use crate::guests::Paced;
 use crate::http::{Checks, connect};
 use crate::lobby::{self, Core, Cores, Lobby};
@@ -104,8 +102,7 @@ pub struct Node {
     news: RefCell<News>,
     /// The clock has come round.
     ticks: Notify,
-    /// The process ends, and no client needs the disk any more.
-    hurries: Arc<AtomicBool>,
+    pacer: Pacer,
     precedence: RefCell<Precedence>,
 }
 
@@ -214,7 +211,7 @@ impl Node {
             has_caught_up: Cell::new(false),
             news: RefCell::new(news),
             ticks: Notify::new(),
-            hurries: Arc::default(),
+            pacer: Pacer::default(),
             precedence: RefCell::new(Precedence::new(Instant::now())),
         })
     }
@@ -294,6 +291,7 @@ impl Node {
             self.cores.borrow_mut().front.set_clock(clock());
             self.expire_connections(now);
             self.branches.look(now);
+            self.pace_checkpoint();
             self.ticks.notify_waiters();
         }
     }
@@ -602,13 +600,14 @@ impl Node {
 
     async fn run_checkpoint(&self, mut job: CheckpointJob) -> (CheckpointJob, Result<(), MapError>) {
         let disks = self.disks.clone();
-        let hurries = Arc::clone(&self.hurries);
+        let pacer = self.pacer.clone();
+        self.pace_checkpoint();
         self.metrics.checkpoints.set(1.0);
         let (job, outcome, syncs) = self
             .runtime
             .spawn_blocking(move || {
                 let mut disk = Timed::new(disks.get());
-                let outcome = job.run(&mut disk, half_of_the_time(&hurries));
+                let outcome = job.run(&mut disk, pacer.pauses());
                 (job, outcome, disk.syncs)
             })
             .await;
@@ -618,6 +617,10 @@ impl Node {
             self.metrics.backend_commit.observe_duration(syncs);
         }
         (job, outcome)
+    }
+
+    fn pace_checkpoint(&self) {
+        self.pacer.set(self.cores.borrow().replica.haste());
     }
 
     /// A linearizable read for a health check.
@@ -723,8 +726,8 @@ impl Node {
             self.runtime.sleep(Duration::from_millis(2)).await;
         }
         self.hand_over().await;
-        self.hurries.store(true, Ordering::Relaxed);
         self.cores.borrow_mut().replica.stop();
+        self.pace_checkpoint();
         while begun.elapsed() < all && !self.cores.borrow().replica.is_stopped() {
             self.ring();
             self.runtime.sleep(Duration::from_millis(2)).await;

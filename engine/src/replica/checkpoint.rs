@@ -23,6 +23,20 @@ use crate::wal::EntryId;
 /// of its own: starts that are killed before a checkpoint is due would otherwise fill the disk with nearly empty ones.
 const BEHIND_MAX: u64 = 8;
 
+/// A checkpoint is pressed once this part of the log that makes the next one due is written.
+const PRESSING_PART: u64 = 4;
+
+/// How soon a checkpoint should be through; PostgreSQL spreads its own by the growth of the log, too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Haste {
+    /// The next one is far away.
+    Leisurely,
+    /// The log behind it grows, and a start would have to replay that.
+    Pressed,
+    /// The member stops, and no client needs the disk any more.
+    Final,
+}
+
 /// A pinned version to be written; for a background thread.
 #[derive(Debug)]
 pub struct CheckpointJob {
@@ -135,6 +149,18 @@ impl Replica {
             };
         }
         Ok(())
+    }
+
+    /// Of the checkpoint that is being written.
+    pub fn haste(&self) -> Haste {
+        let logged = self.logged_bytes - self.checkpoints.log_bytes;
+        if self.stopping {
+            Haste::Final
+        } else if logged >= self.config.checkpoint_log_bytes / PRESSING_PART {
+            Haste::Pressed
+        } else {
+            Haste::Leisurely
+        }
     }
 
     /// Nothing more will be written.

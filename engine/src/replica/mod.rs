@@ -136,7 +136,7 @@ use renewals::Renewals;
 use space::Reserve;
 use transfers::Transfers;
 
-pub use checkpoint::CheckpointJob;
+pub use checkpoint::{CheckpointJob, Haste};
 pub use identity::Shown;
 pub use read::ReadStart;
 pub use reclaim::Pace;
