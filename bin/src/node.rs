@@ -47,7 +47,7 @@ use crate::metrics::Metrics;
 use crate::news::News;
 use crate::precedence::{Precedence, Slice};
 use crate::pulse::Beat;
-use crate::runtime::{COLD_READS_MAX, PASSWORDS_MAX, Runtime, half_of_processors};
+use crate::runtime::{COLD_READS_MAX, PASSWORDS_MAX, Runtime, aside, half_of_processors};
 use crate::server::{clock, random};
 use crate::wake::Wake;
 
@@ -558,7 +558,7 @@ impl Node {
             return;
         }
         let (cost, random) = (self.bcrypt_cost, random());
-        let done = self.runtime.spawn_blocking(move || work.run(cost, random)).await;
+        let done = self.runtime.spawn_blocking(move || aside(|| work.run(cost, random))).await;
         let outcome = {
             let Cores { replica, front, .. } = &mut *self.cores.borrow_mut();
             front.on_password(Instant::now(), done, replica)

@@ -62,6 +62,9 @@ pub const LOOKUPS_MAX: usize = 2;
 /// The processors of this process, and how many it may use at a time, asked before its state core took one of them.
 static EVERYWHERE: OnceLock<(CpuSet, usize)> = OnceLock::new();
 
+/// The one that it took.
+static STATE_CPU: OnceLock<usize> = OnceLock::new();
+
 /// The executor that this process runs on. A copy may be kept by whoever needs one; its methods belong on the executor's
 /// own thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +82,9 @@ impl Runtime {
     pub fn run<T>(self, profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
         if let Ok(all) = sched_getaffinity(None) {
             EVERYWHERE.get_or_init(|| (all, available_parallelism().map_or(1, Into::into)));
+        }
+        if let Some(cpu) = profile.state_cpu.value {
+            STATE_CPU.get_or_init(|| cpu);
         }
         match self {
             Runtime::Ring => ring::run(profile, main),
@@ -182,6 +188,19 @@ pub(crate) fn run_everywhere() {
     }
 }
 
+/// Does `work`, which computes for milliseconds, away from the state core's processor. That one looks idle whenever a write
+/// is with the disk, and the scheduler would not take it back before its next tick.
+pub(crate) fn aside<T>(work: impl FnOnce() -> T) -> T {
+    if let (Some(&(mut others, _)), Some(&taken)) = (EVERYWHERE.get(), STATE_CPU.get()) {
+        others.unset(taken);
+        // It fails where there are no others.
+        let _ = sched_setaffinity(None, &others);
+    }
+    let done = work();
+    run_everywhere();
+    done
+}
+
 #[cfg(test)]
 mod tests {
     use tuning::profile::{Choice, Host, decide};
@@ -203,6 +222,8 @@ mod tests {
             let ran = std::thread::spawn(move || {
                 runtime.run(&profile, async move {
                     let beside = std::thread::spawn(move || runtime.run_beside(async { own() }));
+                    let computing = runtime.spawn_blocking(|| aside(own)).await;
+                    assert_eq!(computing.count(), (everywhere.count() - 1).max(1));
                     (own().count(), beside.join().unwrap().unwrap())
                 })
             });

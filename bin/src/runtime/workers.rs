@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use super::Runtime;
+use super::{Runtime, aside};
 
 /// So many of the background threads, and no more, for work of one kind. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ impl Workers {
     ) -> T {
         let turn = Arc::clone(&self.0).acquire_owned().await.expect("nobody closes it");
         let work = move || {
-            let done = work();
+            let done = aside(work);
             drop(turn);
             done
         };

@@ -35,7 +35,7 @@ pub fn run(binary: &Binary, full: bool, is_etcd: bool) -> Verdict {
     said.push(own_certificate(binary)?);
     said.push(rotation::certificates(binary, if full { 1000 } else { 100 }, is_etcd)?);
     said.push(crowds::ghsa_6vch_q96h_7gc3(binary)?);
-    said.push(crowds::reconnects(binary, if full { 1000 } else { 200 })?);
+    said.push(crowds::reconnects(binary, full)?);
     Ok(said.join("; "))
 }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use super::{Failure, Rig, ensure, succeeds};
 use crate::certificates;
 use crate::client::Client;
+use crate::elsewhere::{Away, hearing_at_once};
 use crate::process::times::Times;
 use crate::secure::{Secure, connect_from};
 use crate::server::Binary;
@@ -47,9 +48,10 @@ pub(super) fn ghsa_6vch_q96h_7gc3(binary: &Binary) -> Result<String, Failure> {
     Ok(format!("GHSA-6vch-q96h-7gc3 ({SILENT} silent callers, {lines} lines)"))
 }
 
-/// Connects `count` times while puts go on at the plain port.
-pub(super) fn reconnects(binary: &Binary, count: usize) -> Result<String, Failure> {
-    let rig = Rig::start(binary, |_, _| Vec::new())?;
+/// Connects again and again while puts go on at the plain port. A `full` run holds their times against the server.
+pub(super) fn reconnects(binary: &Binary, full: bool) -> Result<String, Failure> {
+    let (rig, count) = (Rig::start(binary, |_, _| Vec::new())?, if full { 1000 } else { 200 });
+    let _away = Away::from(rig.server.id())?;
     let alone = puts_while(&rig, || {
         thread::sleep(Duration::from_secs(2));
         Ok(())
@@ -64,14 +66,16 @@ pub(super) fn reconnects(binary: &Binary, count: usize) -> Result<String, Failur
         Ok(())
     })?;
     let rate = count as f64 / begun.elapsed().as_secs_f64();
-    Ok(format!("puts {alone}, beside {count} new connections at {rate:.0}/s {beside}"))
+    let numbers = format!("puts {alone}, beside {count} new connections at {rate:.0}/s {beside}");
+    ensure(!full || beside.p99 <= 2 * alone.p99, || format!("held up: {numbers}"))?;
+    Ok(numbers)
 }
 
 fn puts_while(rig: &Rig, work: impl FnOnce() -> Result<(), Failure>) -> Result<Times, Failure> {
     let mut client = Client::open(rig.server.client())?;
     let over = AtomicBool::new(false);
     thread::scope(|scope| {
-        let puts = scope.spawn(|| -> std::io::Result<Vec<Duration>> {
+        let put = || -> std::io::Result<Vec<Duration>> {
             let mut times = Vec::new();
             while !over.load(Ordering::Relaxed) || times.is_empty() {
                 let begun = Instant::now();
@@ -81,7 +85,8 @@ fn puts_while(rig: &Rig, work: impl FnOnce() -> Result<(), Failure>) -> Result<T
                 times.push(begun.elapsed());
             }
             Ok(times)
-        });
+        };
+        let puts = scope.spawn(|| hearing_at_once(put));
         let outcome = work();
         over.store(true, Ordering::Relaxed);
         let times = puts.join().expect("puts do not panic")?;
