@@ -42,6 +42,9 @@ pub mod memory;
 /// Long lists, many at once.
 pub mod lists;
 
+/// One such list, read as it comes.
+mod listing;
+
 /// Hours of what Kubernetes asks for.
 pub mod soak;
 

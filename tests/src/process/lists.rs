@@ -13,8 +13,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use prost::Message;
-
 use crate::client::Client;
 use crate::differential::build::{op, put};
 use crate::elsewhere::{Away, Quota, hearing_at_once, work_elsewhere};
@@ -22,12 +20,11 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::KeyValue;
 use crate::random::Random;
 use crate::server::{Binary, Server};
-use crate::wire::{Request, StreamId};
 
 use super::memory::{MemoryGroup, forget_peak, peak_bytes, resident_bytes};
 use super::reclaim::fill;
 use super::times::Times;
-use super::{Failure, Verdict, ensure};
+use super::{Failure, Verdict, ensure, listing};
 
 const VALUE_LEN: usize = 300;
 const PREFIX: &str = "lists/";
@@ -291,7 +288,7 @@ struct List {
     revisions: Vec<i64>,
 }
 
-/// Lists everything in one answer, of which never more than a piece is in memory here.
+/// Lists everything in one answer.
 fn list(address: SocketAddr, begin: &Barrier, pause: impl Fn()) -> Result<List, Failure> {
     let client = Client::open(address);
     begin.wait();
@@ -300,40 +297,9 @@ fn list(address: SocketAddr, begin: &Barrier, pause: impl Fn()) -> Result<List, 
     let end = format!("{}0", PREFIX.trim_end_matches('/'));
     let request =
         pb::RangeRequest { key: PREFIX.into(), range_end: end.into(), ..pb::RangeRequest::default() };
-    let stream = client.conn().start(&Request::grpc("/etcdserverpb.KV/Range", &request.encode_to_vec()))?;
     let mut list = List::default();
-    let count = read(&mut client, stream, &mut list, pause)?;
-    let answer = client.conn().finish(stream)?;
-    let status = answer.status();
-    ensure(status.as_ref().is_some_and(|status| status.code == 0), || {
-        format!("{status:?}, {:?}", answer.end)
-    })?;
-    ensure(count == list.revisions.len() as i64, || format!("{} of {count} objects", list.revisions.len()))?;
+    list.revision = listing::read(&mut client, &request, pause, |pair| list.add(pair))?;
     Ok(list)
-}
-
-/// Reads the fields of the answer as they come, with a pause before each piece; returns its count.
-fn read(client: &mut Client, stream: StreamId, list: &mut List, pause: impl Fn()) -> Result<i64, Failure> {
-    let (mut unread, mut count, mut begun) = (Vec::new(), 0, false);
-    while let Some(bytes) = client.conn().take_body(stream)? {
-        pause();
-        unread.extend_from_slice(&bytes);
-        let mut rest = &unread[..];
-        if !begun && rest.len() >= 5 {
-            (begun, rest) = (true, &rest[5..]);
-        }
-        while begun && let Some((field, len)) = Field::take(rest)? {
-            match field {
-                Field::Header(bytes) => list.revision = pb::ResponseHeader::decode(bytes)?.revision,
-                Field::Pair(bytes) => list.add(KeyValue::decode(bytes)?)?,
-                Field::Count(number) => count = number,
-            }
-            rest = &rest[len..];
-        }
-        unread.drain(..unread.len() - rest.len());
-    }
-    ensure(unread.is_empty(), || format!("{} bytes behind the last field", unread.len()))?;
-    Ok(count)
 }
 
 impl List {
@@ -355,70 +321,5 @@ impl List {
         ensure(fits, || format!("object {number} is {:?} = {:?}", pair.key, pair.value))?;
         self.revisions.push(pair.mod_revision);
         Ok(())
-    }
-}
-
-/// A field of a `RangeResponse`.
-enum Field<'a> {
-    Header(&'a [u8]),
-    Pair(&'a [u8]),
-    Count(i64),
-}
-
-impl Field<'_> {
-    /// The field in front with its length, if all of it is there.
-    fn take(bytes: &[u8]) -> Result<Option<(Field<'_>, usize)>, Failure> {
-        let Some((tag, at)) = varint(bytes) else { return Ok(None) };
-        let Some((number, len)) = varint(&bytes[at..]) else { return Ok(None) };
-        let at = at + len;
-        let content = bytes.get(at..).and_then(|rest| rest.get(..number as usize));
-        Ok(match (tag, content) {
-            (0x0a | 0x12, None) => None,
-            (0x0a, Some(content)) => Some((Field::Header(content), at + content.len())),
-            (0x12, Some(content)) => Some((Field::Pair(content), at + content.len())),
-            (0x20, _) => Some((Field::Count(number as i64), at)),
-            (tag, _) => return Err(Failure::Wrong(format!("tag {tag} in a list"))),
-        })
-    }
-}
-
-/// The number in front with its length, if all of it is there.
-fn varint(bytes: &[u8]) -> Option<(u64, usize)> {
-    let mut number = 0;
-    for (at, byte) in bytes.iter().take(10).enumerate() {
-        number |= u64::from(byte & 0x7f) << (7 * at);
-        if byte & 0x80 == 0 {
-            return Some((number, at + 1));
-        }
-    }
-    None
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fields_are_taken_when_all_of_them_is_there() {
-        let answer = pb::RangeResponse {
-            header: Some(pb::ResponseHeader { revision: 7, ..Default::default() }),
-            kvs: vec![KeyValue { key: "k".into(), mod_revision: 5, ..Default::default() }],
-            more: false,
-            count: 1,
-        };
-        let bytes = answer.encode_to_vec();
-        let mut at = 0;
-        let mut seen = Vec::new();
-        for end in 0..=bytes.len() {
-            while let Ok(Some((field, len))) = Field::take(&bytes[at..end]) {
-                seen.push(match field {
-                    Field::Header(header) => pb::ResponseHeader::decode(header).unwrap().revision,
-                    Field::Pair(pair) => KeyValue::decode(pair).unwrap().mod_revision,
-                    Field::Count(count) => count,
-                });
-                at += len;
-            }
-        }
-        assert_eq!((seen, at), (vec![7, 5, 1], bytes.len()));
     }
 }

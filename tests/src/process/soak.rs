@@ -44,8 +44,6 @@ const FILLING: Duration = Duration::from_secs(10);
 const FLAGS: [&str; 2] = ["--snapshot-count=10000", "--watch-progress-notify-interval=5s"];
 /// Stalls that are printed.
 const LISTED_MAX: usize = 100;
-/// Warnings of the server that are printed.
-const WARNINGS_MAX: usize = 40;
 
 /// How long, and how much.
 #[derive(Clone, Debug)]
@@ -95,7 +93,7 @@ pub fn run(binary: &Binary, plan: &Plan) -> Verdict {
         }
     }
     let log = server.log();
-    for line in log.iter().filter(|line| line.contains(r#""level":"warn""#)).take(WARNINGS_MAX) {
+    for line in log.iter().filter(|line| line.contains(r#""level":"warn""#)) {
         table.say(line)?;
     }
     ensure(server.is_running(), || format!("the server died: {:?}", log.last()))?;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::client::Client;
 use crate::differential::build::{compact, compare, del, get, op, put, range, txn};
-use crate::process::{Failure, ensure};
+use crate::process::{Failure, ensure, listing};
 use crate::proto::etcdserverpb as pb;
 use crate::random::Random;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -305,12 +305,8 @@ pub fn lister(address: SocketAddr, shared: &Arc<Shared>) -> super::Client {
             let events = pb::RangeRequest { keys_only: true, ..range(EVENTS.prefix, end_of(EVENTS.prefix)) };
             for request in [pods, events] {
                 let sent = Instant::now();
-                let answer =
-                    client.range(&request)?.map_err(|status| Failure::Wrong(format!("list: {status:?}")))?;
+                listing::read(&mut client, &request, || (), |_| Ok(()))?;
                 shared.journal.note_list(sent.elapsed());
-                ensure(answer.kvs.len() as i64 == answer.count && !answer.more, || {
-                    format!("a list of {} objects has {}", answer.count, answer.kvs.len())
-                })?;
             }
         }
         Ok(())
