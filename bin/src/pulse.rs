@@ -18,8 +18,8 @@ use std::time::Duration;
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::consts::SIGURG;
 
-/// How long a beat may stay away: well within the second for which the process has stood already. Each look wakes an idle server.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// How long a beat may stay away: well within the second for which the process has stood already.
+const PATIENCE: Duration = Duration::from_millis(150);
 
 /// Counts the turns of a clock. Relaxed: the count orders nothing, it only moves.
 #[derive(Clone, Debug, Default)]
