@@ -78,7 +78,9 @@ pub struct Checkpoints {
     step: Step,
     /// The last entry a durable checkpoint holds.
     durable: EntryId,
-    /// Log bytes at the last checkpoint.
+    /// The last entry of the last one that was pinned.
+    index: u64,
+    /// Log bytes until then.
     log_bytes: u64,
     /// Bytes of keys and values put until then: more than was logged, where puts keep their values.
     put_bytes: u64,
@@ -104,7 +106,7 @@ enum Step {
 impl Checkpoints {
     /// `durable` is what the opened index holds.
     pub fn new(durable: EntryId) -> Checkpoints {
-        Checkpoints { step: Step::Idle, durable, log_bytes: 0, put_bytes: 0 }
+        Checkpoints { step: Step::Idle, durable, index: durable.index, log_bytes: 0, put_bytes: 0 }
     }
 
     /// Whether one waits for room on the disk.
@@ -153,14 +155,21 @@ impl Replica {
 
     /// Of the checkpoint that is being written.
     pub fn haste(&self) -> Haste {
-        let logged = self.logged_bytes - self.checkpoints.log_bytes;
         if self.stopping {
             Haste::Final
-        } else if logged >= self.config.checkpoint_log_bytes / PRESSING_PART {
+        } else if self.has_grown_by(PRESSING_PART) {
             Haste::Pressed
         } else {
             Haste::Leisurely
         }
+    }
+
+    /// Whether one `part` of what makes a checkpoint due has come since the last one was pinned.
+    fn has_grown_by(&self, part: u64) -> bool {
+        let Checkpoints { index, log_bytes, put_bytes, .. } = self.checkpoints;
+        let entries = self.applies.published().index - index;
+        let bytes = (self.logged_bytes - log_bytes).max(self.store.put_bytes() - put_bytes);
+        entries >= self.config.checkpoint_entries / part || bytes >= self.config.checkpoint_log_bytes / part
     }
 
     /// Nothing more will be written.
@@ -181,11 +190,8 @@ impl Replica {
         if published == self.checkpoints.durable {
             return false;
         }
-        let entries = published.index - self.checkpoints.durable.index;
-        let logged = self.logged_bytes - self.checkpoints.log_bytes;
-        let bytes = logged.max(self.store.put_bytes() - self.checkpoints.put_bytes);
-        let full = entries >= self.config.checkpoint_entries || bytes >= self.config.checkpoint_log_bytes;
-        let full = full || self.wal.behind_bytes() >= BEHIND_MAX * self.config.checkpoint_log_bytes;
+        let full =
+            self.has_grown_by(1) || self.wal.behind_bytes() >= BEHIND_MAX * self.config.checkpoint_log_bytes;
         full || self.is_at_rest(now) || self.is_drained()
     }
 
@@ -213,6 +219,7 @@ impl Replica {
         self.store.history_mut().on_checkpoint_pinned();
         let job = Box::new(CheckpointJob { checkpoint, applied, is_at_rest: self.is_at_rest(now) });
         self.checkpoints.step = Step::Waiting { job, log: self.pushed };
+        self.checkpoints.index = applied.index;
         self.checkpoints.log_bytes = self.logged_bytes;
         self.checkpoints.put_bytes = self.store.put_bytes();
         Ok(())
