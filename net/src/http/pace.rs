@@ -9,6 +9,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::h2::abuse::WRITE_STALL_TIME_MAX;
+
 /// A new connection must have said by then what it speaks, HTTP/2 or HTTP/1.
 pub const SNIFF_TIME_MAX: Duration = Duration::from_secs(10);
 /// A head must be complete this long after its first byte: etcd allows five minutes, which is what slow-header attacks
@@ -116,7 +118,8 @@ impl Pace {
             State::Body => (ANSWER_TIME_MAX, "header timeout"),
             State::Call => return None,
             State::Lines if !self.blocked => return None,
-            State::Answer { .. } | State::Lines => (ANSWER_TIME_MAX, "write stalled"),
+            State::Lines => (WRITE_STALL_TIME_MAX, "write stalled"),
+            State::Answer { .. } => (ANSWER_TIME_MAX, "write stalled"),
         };
         (now >= self.since + max).then_some(name)
     }
@@ -178,5 +181,12 @@ mod tests {
         check(&[RECOGNISED, REQUEST, SENT, READING, BYTE], 10, Some("header timeout"));
         // A read for more input while the answer is being made is not the end of it.
         check(&[RECOGNISED, REQUEST, READING], 60, Some("write stalled"));
+    }
+
+    #[test]
+    fn a_watcher_outlives_a_minutes_stall() {
+        let stalled: [(u64, Step); 2] = [(0, Pace::on_lines), (0, |pace, now| pace.on_sent(now, true))];
+        check(&stalled, 119, None);
+        check(&stalled, 120, Some("write stalled"));
     }
 }
