@@ -3,9 +3,11 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -54,8 +56,8 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
     let scratch = Scratch::new("distance")?;
     let block = Block::create(&scratch.path().join("alone"))?;
     let disk = repeat(size.writes, || Ok(block.write()?))?;
-    let way = bare(None, size.writes)?;
-    let both = bare(Some(scratch.path()), size.writes)?;
+    let way = echo(far_thread(None)?, size.writes)?;
+    let bare = echo(bare_cluster(scratch.path())?, size.writes)?;
     let mut cluster = Cluster::start(binary, Network::Apart(ROUND_TRIP / 2), scratch.path(), MEMBERS)?;
     let mut leader = cluster.wait_leader()?;
     let mut client = Client::open(cluster.clients()[leader])?;
@@ -79,7 +81,7 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
     }
     let (moves, kills) = (Times::of(moves), Times::of(kills));
     let numbers = format!(
-        "there and back {way}, the disk {disk}, both together {both}: puts {puts}; MoveLeader {moves}; from a leader's kill \
+        "there and back {way}, the disk {disk}, three bare threads {bare}: puts {puts}; MoveLeader {moves}; from a leader's kill \
          to the next put {kills}, {} times each",
         size.turns
     );
@@ -121,30 +123,62 @@ fn put_anywhere(members: &[SocketAddr]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// How long a message takes to a thread as far away as another member, and back. With a `dir` that makes a block durable there
-/// before it answers, as a follower must; else it answers at once.
-fn bare(dir: Option<&Path>, count: usize) -> Result<Times, Failure> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let mut near = TcpStream::connect(relay::open(listener.local_addr()?, ROUND_TRIP / 2)?)?;
-    let (mut far, _) = listener.accept()?;
-    for end in [&near, &far] {
-        end.set_nodelay(true)?;
-    }
-    let block = dir.map(|dir| Block::create(&dir.join("far"))).transpose()?;
-    let answering = thread::spawn(move || {
-        let mut heard = [0; MESSAGE_LEN];
-        while far.read_exact(&mut heard).is_ok() {
-            block.iter().try_for_each(Block::write)?;
-            far.write_all(&heard)?;
-        }
-        io::Result::Ok(())
-    });
+/// How long messages take until they are answered.
+fn echo(mut stream: TcpStream, count: usize) -> Result<Times, Failure> {
     let mut message = [0; MESSAGE_LEN];
-    let times =
-        repeat(count, || Ok(near.write_all(&message).and_then(|()| near.read_exact(&mut message))?));
-    drop(near);
-    answering.join().expect("it does not panic")?;
-    times
+    repeat(count, || Ok(stream.write_all(&message).and_then(|()| stream.read_exact(&mut message))?))
+}
+
+/// The way to a thread as far away as another member. It answers each message, when its `block` is durable if it has one.
+fn far_thread(block: Option<Block>) -> io::Result<TcpStream> {
+    let (near, mut far) = connect(|address| relay::open(address, ROUND_TRIP / 2))?;
+    on_each(far.try_clone()?, move |message| {
+        block.iter().try_for_each(Block::write)?;
+        far.write_all(message)
+    });
+    Ok(near)
+}
+
+/// The way to the least that any three members do for a write: one tells the two others, each makes a block durable in `dir`,
+/// and the first word back is the answer. It shows what is owed to their sharing one disk and a few processors.
+fn bare_cluster(dir: &Path) -> io::Result<TcpStream> {
+    let block = |member: usize| Block::create(&dir.join(format!("bare-{member}")));
+    let (client, leader) = connect(Ok)?;
+    let followers = [far_thread(Some(block(1)?))?, far_thread(Some(block(2)?))?];
+    let committed = Arc::new(AtomicU64::new(0));
+    for follower in &followers {
+        let (mut answers, committed, mut matched) = (leader.try_clone()?, Arc::clone(&committed), 0);
+        on_each(follower.try_clone()?, move |message| {
+            matched += 1;
+            let is_first = committed.fetch_max(matched, Ordering::Relaxed) < matched;
+            if is_first { answers.write_all(message) } else { Ok(()) }
+        });
+    }
+    let own = block(0)?;
+    on_each(leader, move |message| {
+        followers.iter().try_for_each(|mut follower| follower.write_all(message))?;
+        own.write()
+    });
+    Ok(client)
+}
+
+/// Both ends of a connection; `via` gives the address to call for the one that listens.
+fn connect(via: impl FnOnce(SocketAddr) -> io::Result<SocketAddr>) -> io::Result<(TcpStream, TcpStream)> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let near = TcpStream::connect(via(listener.local_addr()?)?)?;
+    let (far, _) = listener.accept()?;
+    near.set_read_timeout(Some(WRITE_MAX))?;
+    [&near, &far].iter().try_for_each(|end| end.set_nodelay(true))?;
+    Ok((near, far))
+}
+
+/// A thread that handles the messages of `stream`, and ends it when either fails.
+fn on_each(mut stream: TcpStream, mut handle: impl FnMut(&[u8]) -> io::Result<()> + Send + 'static) {
+    thread::spawn(move || {
+        let mut message = [0; MESSAGE_LEN];
+        while stream.read_exact(&mut message).and_then(|()| handle(&message)).is_ok() {}
+        stream.shutdown(Shutdown::Both)
+    });
 }
 
 /// A file of one block.
