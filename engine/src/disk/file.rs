@@ -121,6 +121,10 @@ impl FileDisk {
                 match durability {
                     Durability::Synced => handle.file.sync_data()?,
                     Durability::Cached => handle.on_written(data.len())?,
+                    Durability::DropBehind => {
+                        handle.on_written(data.len())?;
+                        handle.drop_before(*offset);
+                    }
                 }
             }
             Op::Sync { file } => self.handle(*file)?.file.sync_data()?,

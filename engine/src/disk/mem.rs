@@ -293,7 +293,7 @@ impl MemDisk {
         store(&mut file.seen, offset, &data);
         match durability {
             Durability::Synced => file.make_stable(offset, &data, clock),
-            Durability::Cached => {
+            Durability::Cached | Durability::DropBehind => {
                 file.unsynced.push(Unsynced { offset, data, completed_at: clock, written_at: clock })
             }
         }

@@ -124,6 +124,8 @@ pub enum Durability {
     Synced,
     /// By a later sync of the file.
     Cached,
+    /// The same, for a long file that is written from front to back: what lies before this write may leave the page cache.
+    DropBehind,
 }
 
 /// What a core asks of the disk.

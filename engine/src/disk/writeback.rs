@@ -6,8 +6,11 @@
 
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use rustix::fs::{Advice, fadvise};
 
 /// So many bytes gather before they are sent on their way; at most twice as many wait in the disk's queue.
 const GATHERED_MAX: u64 = 256 << 10;
@@ -48,6 +51,15 @@ impl Paced {
             // Bytes of *earlier* writes are lost, and no sync will say so again. Never mistaken for a disk that is full, after
             // which this write alone would be repeated.
             _ => Err(io::Error::other(format!("earlier writes did not reach the disk: {error}"))),
+        }
+    }
+
+    /// Frees the pages before `offset` that have reached the disk. The next write takes the same ones again: it pushes nothing
+    /// else out of the cache, and no hypervisor has to find memory for it.
+    pub fn drop_before(&self, offset: u64) {
+        if let Some(len) = NonZeroU64::new(offset) {
+            // Only advice. A write that it starts and that fails is reported by the sync.
+            let _ = fadvise(&self.file, 0, Some(len), Advice::DontNeed);
         }
     }
 }

@@ -37,8 +37,8 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(20);
 /// How long a member without room for a state leaves what there is to its log.
 const ROOM_AFTER: Duration = Duration::from_secs(5);
 
-/// A member that has all of a state is back, and asks for what came behind it, within this time. It reads the state once,
-/// for its index: some minutes for a hundred gigabytes.
+/// A member that has all of a state is back, and asks for what came behind it, within this time. It builds an
+/// index first: some minutes for a hundred million records.
 const BACK_AFTER: Duration = Duration::from_secs(1800);
 
 /// Records that one piece looks at. After a compaction most may be dead, and those add nothing to its bytes.

@@ -9,7 +9,7 @@ use raft::{ConfState, MemberId};
 use super::read::{self, Database};
 use crate::auth::Auth;
 use crate::auth::record::{self as auth, Entry};
-use crate::disk::Disk;
+use crate::disk::{Disk, Durability};
 use crate::lease::record::{self as lease, Lease, TTL_MAX};
 use crate::map;
 use crate::members::record::Row;
@@ -22,6 +22,7 @@ use crate::mvcc::store::{self, State};
 use crate::mvcc::wire;
 use crate::replica::payload::Members;
 use crate::transfer::build::Build;
+use crate::transfer::hint::Hint;
 use crate::transfer::install;
 use crate::types::{LeaseId, Member, Revision, Seq};
 use crate::wal::recover::{RecoverError, Voters};
@@ -135,7 +136,8 @@ struct Versions {
 
 impl Versions {
     fn new(build: Build) -> Versions {
-        let history = Import::new(history::Config::default(), 1);
+        // Cached: all clients of a restored cluster begin with a list.
+        let history = Import::new(history::Config::default(), 1, Durability::Cached);
         Versions { build, history, jumps: Jumps::default(), unsealed: Vec::new(), last: (Revision(0), 0) }
     }
 
@@ -179,7 +181,7 @@ impl Versions {
         if !self.unsealed.is_empty() {
             record::seal(&mut self.unsealed, ends_transaction);
             let record = Record::trusted(&self.unsealed);
-            self.build.add(&record)?;
+            self.build.add(Hint::of(&record).expect("its row was found sound"))?;
             assert!(self.history.add(&record), "the index took record {}", record.seq());
             self.unsealed.clear();
         }

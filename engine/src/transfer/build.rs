@@ -4,13 +4,13 @@
 
 use std::collections::BTreeSet;
 
+use super::hint::Hint;
 use super::install::Error;
 use crate::disk::{Disk, FileName};
 use crate::lease::record as lease;
 use crate::map;
 use crate::mvcc::history::Mark;
 use crate::mvcc::history::directory::ChunkInfo;
-use crate::mvcc::history::record::Record;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{Index, Root};
@@ -53,33 +53,23 @@ impl Build {
     }
 
     /// Indexes the next record.
-    pub fn add(&mut self, record: &Record<'_>) -> Result<(), Error> {
-        let (seq, main) = (record.seq(), record.main());
+    pub fn add(&mut self, Hint { key, mut entry }: Hint<'_>) -> Result<(), Error> {
+        let KeyEntry { seq, modified: main, tombstone, .. } = entry;
         if seq <= self.last.0 || main < self.last.1 {
             return Err(Error::Damaged(format!("record {seq} of revision {main} behind {:?}", self.last)));
         }
         self.last = (seq, main);
-        let older = self.index.get(record.key()).expect("all pages are in memory");
+        let older = self.index.get(key).expect("all pages are in memory");
         // The sender leaves out what is dead: by halves it could bring a deleted key back. A tombstone of the floor itself is
         // alive, also where its own revision wrote the key again.
-        let tombstone = record.is_tombstone();
         let replaced = older.is_some_and(|older| !older.tombstone || older.modified < self.floor);
         if main <= self.floor && (replaced || (tombstone && main < self.floor)) {
             return Err(Error::Damaged(format!("record {seq} of revision {main} is dead at {}", self.floor)));
         }
-        let (key, fields) = (record.key(), record.fields());
-        let kept = older.filter(|_| tombstone);
-        let lease = LeaseId(fields.lease);
-        self.attach(key, older.map_or(LeaseId::NONE, |older| older.lease), lease);
-        let entry = KeyEntry {
-            seq,
-            modified: main,
-            created: kept.map_or(Revision(fields.create_revision), |older| older.created),
-            version: kept.map_or(fields.version, |older| older.version),
-            wire_len: record.wire().len() as u32,
-            lease,
-            tombstone,
-        };
+        self.attach(key, older.map_or(LeaseId::NONE, |older| older.lease), entry.lease);
+        if let Some(ended) = older.filter(|_| tombstone) {
+            (entry.created, entry.version) = (ended.created, ended.version);
+        }
         self.index.put(key, &entry).expect("all pages are in memory");
         Ok(())
     }
@@ -164,7 +154,7 @@ mod tests {
         for seq in (1..=floor_last.0).map(Seq) {
             let record = view.history.record(seq).unwrap().unwrap();
             if world.store.is_alive(&record, floor, floor_last).unwrap() {
-                build.add(&record).unwrap();
+                build.add(Hint::of(&record).unwrap()).unwrap();
                 sent += 1;
             }
         }

@@ -1,15 +1,16 @@
 //! A committed spool becomes the store, when the member is opened.
 //!
-//! The new history is in files of its own already. It is read once, and its index goes to free pages; that is durable before
-//! one meta page is written, and until then the old state is whole.
+//! The new history is in files of its own already. Its index is built from the spool's hints and goes to free pages; that is
+//! durable before one meta page is written, and until then the old state is whole.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::build::Build;
+use super::hint::Hint;
 use super::piece::{Head, PREFIX, Piece};
 use crate::disk::{self, Disk, DiskError, FileName, Op};
 use crate::map::{self, MapError};
-use crate::mvcc::history::run::{run, verify};
 use crate::replica::payload::Payload;
 
 /// Why it could not be installed.
@@ -56,13 +57,13 @@ pub fn install(disk: &mut dyn Disk, limits: map::Limits) -> Result<Option<u64>, 
     };
     let installed = match committed(disk, len)? {
         None => None,
-        Some(head) => {
+        Some((head, behind)) => {
             let opened = map::open_anew(disk, limits).map_err(Error::Index)?;
             let found = Payload::found(&opened).map_err(Error::Store)?;
             let has = found.map_or(0, |payload| payload.applied.index);
             let index = head.applied.index;
             if index > has {
-                build(disk, len, &head, opened.writer)?;
+                build(disk, behind..len, &head, opened.writer)?;
             }
             (index > has).then_some(index)
         }
@@ -77,9 +78,9 @@ pub fn discard(disk: &mut dyn Disk) -> Result<(), Error> {
     Ok(())
 }
 
-/// The head of a spool whose last piece is its commit. Pieces are counted off from the beginning, because rows hold
-/// what clients stored, and that may look like a commit.
-fn committed(disk: &mut dyn Disk, len: u64) -> Result<Option<Box<Head>>, Error> {
+/// The head of a spool whose last piece is its commit, and where the next piece is. Pieces are counted off from the
+/// beginning, because rows and hints hold what clients stored, and that may look like a commit.
+fn committed(disk: &mut dyn Disk, len: u64) -> Result<Option<(Box<Head>, u64)>, Error> {
     let (mut last, mut at) = (0, 0);
     while at + PREFIX as u64 <= len {
         let rest = Piece::len_of(&read_prefix(disk, at)?);
@@ -95,7 +96,7 @@ fn committed(disk: &mut dyn Disk, len: u64) -> Result<Option<Box<Head>>, Error> 
         return Ok(None);
     }
     match read_piece(disk, 0, len)? {
-        (Piece::Head(head), _) => Ok(Some(head)),
+        (Piece::Head(head), behind) => Ok(Some((head, behind))),
         _ => Err(Error::Damaged("it has no head".into())),
     }
 }
@@ -119,20 +120,23 @@ fn read_prefix(disk: &mut dyn Disk, at: u64) -> Result<[u8; PREFIX], DiskError> 
     Ok(prefix[..].try_into().expect("a prefix was read"))
 }
 
-fn build(disk: &mut dyn Disk, len: u64, head: &Head, writer: map::Writer) -> Result<(), Error> {
-    let (_, at) = read_piece(disk, 0, len)?;
-    let (Piece::Chunks(chunks), _) = read_piece(disk, at, len)? else {
-        return Err(Error::Damaged("it does not say where its records are".into()));
+/// Makes the store of `head` and the `rest` of the spool.
+fn build(disk: &mut dyn Disk, mut rest: Range<u64>, head: &Head, writer: map::Writer) -> Result<(), Error> {
+    let mut build = Build::begin(writer, head.floor);
+    let chunks = loop {
+        let (piece, behind) = read_piece(disk, rest.start, rest.end)?;
+        match piece {
+            Piece::Hints(hints) => add_all(&mut build, &hints)?,
+            Piece::Chunks(chunks) => break chunks,
+            _ => return Err(Error::Damaged("it does not say where its records are".into())),
+        }
+        rest.start = behind;
     };
     let lens: BTreeMap<FileName, u64> = disk.list()?.into_iter().collect();
-    let mut build = Build::begin(writer, head.floor);
     for info in &chunks {
         if lens.get(&info.file()).is_none_or(|len| len.saturating_sub(info.offset) < info.region.into()) {
             return Err(Error::Damaged(format!("{} is missing or too short", info.file())));
         }
-        let data = disk::read(disk, info.file(), info.offset, info.region as usize)?;
-        let table = verify(info, &data).map_err(|error| Error::Damaged(error.to_string()))?;
-        run(&table, &data, info.first_seq, info.last_seq).try_for_each(|record| build.add(&record))?;
     }
     let (last_seq, last_main) = build.last();
     if last_seq != head.last_seq || last_main > head.state.revision {
@@ -142,6 +146,14 @@ fn build(disk: &mut dyn Disk, len: u64, head: &Head, writer: map::Writer) -> Res
         build.row(*table, key, value);
     }
     build.finish(disk, &chunks, head.state, head.applied, &head.members)
+}
+
+fn add_all(build: &mut Build, mut hints: &[u8]) -> Result<(), Error> {
+    while !hints.is_empty() {
+        let damaged = || Error::Damaged(format!("the hint behind {:?}", build.last()));
+        build.add(Hint::take(&mut hints).ok_or_else(damaged)?)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -173,7 +185,7 @@ mod tests {
         let spool = pieces.concat();
         let len = spool.len() as u64;
         disk.put(FileName::Incoming, spool);
-        committed(&mut disk, len).unwrap()
+        committed(&mut disk, len).unwrap().map(|(head, _)| head)
     }
 
     #[test]

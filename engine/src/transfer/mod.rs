@@ -8,7 +8,8 @@
 //!                                              and opening builds the index that names the new history
 //! ```
 //! Records go as they are stored, whole chunks at a time, and the follower packs them into chunks of its own as they
-//! arrive: each is written once. Writes go on meanwhile: what comes after the pin is in the leader's log.
+//! arrive: each is written once, and none is read back. Writes go on meanwhile: what comes after the pin is in the
+//! leader's log.
 //!
 //! A piece names where it begins and where the next one does ([`Piece::at`], [`Piece::behind`]), so that one that was
 //! lost is sent again, and a connection that broke goes on where it was. Whatever happens before the meta page of the
@@ -17,10 +18,13 @@
 // Pieces as bytes.
 pub mod piece;
 
+// Records without their values.
+pub mod hint;
+
 // Pieces into files.
 pub mod spool;
 
-// Records, in order, into an index.
+// Hints, in order, into an index.
 pub mod build;
 
 // The files into a store.

@@ -4,14 +4,15 @@
 //!  offset  size
 //!       0     4  length of the rest
 //!       4     4  CRC-32 of it
-//!       8     1  kind: 1 head, 2 records, 3 commit, 4 chunks
+//!       8     1  kind: 1 head, 2 records, 3 commit, 4 chunks, 5 hints
 //!       9     -  head: index 8, term 8, revision 8, compaction 8, floor 8, last sequence number 8, length of members 4,
 //!                members, then rows {table 1, length of key 4, key, length of value 4, value}
 //!                records: at 8, behind 8, records as the history stores them, each padded to 8
 //!                commit: nothing
 //!                chunks: {key 8, row 52} as the index has them
+//!                hints: one behind the other (`hint`)
 //! ```
-//! Little endian. Messages bring the head and records; the spool holds head, chunks and commit.
+//! Little endian. Messages bring the head and records; the spool holds head, hints, chunks and commit.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -60,6 +61,8 @@ pub enum Piece {
         /// The records.
         bytes: Bytes,
     },
+    /// What the receiver has noted of some records.
+    Hints(Bytes),
     /// Where the receiver has put all records.
     Chunks(Vec<ChunkInfo>),
     /// All is here, and the log says so.
@@ -72,7 +75,7 @@ impl Piece {
         match self {
             Piece::Head(_) => Seq(0),
             Piece::Records { at, .. } => *at,
-            Piece::Chunks(_) | Piece::Commit => Seq(u64::MAX),
+            Piece::Hints(_) | Piece::Chunks(_) | Piece::Commit => Seq(u64::MAX),
         }
     }
 
@@ -81,7 +84,7 @@ impl Piece {
         match self {
             Piece::Head(_) => Seq(1),
             Piece::Records { behind, .. } => *behind,
-            Piece::Chunks(_) | Piece::Commit => Seq(u64::MAX),
+            Piece::Hints(_) | Piece::Chunks(_) | Piece::Commit => Seq(u64::MAX),
         }
     }
 
@@ -118,6 +121,10 @@ impl Piece {
                     out.put_slice(&info.key());
                     out.put_slice(&info.encode());
                 }
+            }
+            Piece::Hints(hints) => {
+                out.put_u8(5);
+                out.put_slice(hints);
             }
         }
         let len = (out.len() - PREFIX) as u32;
@@ -168,6 +175,7 @@ impl Piece {
                 let info = |row: &[u8]| ChunkInfo::decode(row.get(..8)?, &row[8..]);
                 fields.chunks(8 + ChunkInfo::ROW).map(info).collect::<Option<_>>().map(Piece::Chunks)
             }
+            5 => Some(Piece::Hints(body.slice(1..))),
             _ => None,
         }
     }
@@ -236,7 +244,7 @@ mod tests {
             None,
             "nothing has the checksum of nothing"
         );
-        for piece in [Piece::Head(Box::new(head)), records, Piece::Commit] {
+        for piece in [Piece::Head(Box::new(head)), records, Piece::Hints("hints".into()), Piece::Commit] {
             let bytes = piece.encode();
             assert_eq!(Piece::decode(&bytes), Some(piece.clone()));
             for at in 0..bytes.len() {

@@ -2,13 +2,18 @@
 
 use std::collections::VecDeque;
 
+use super::hint::Hint;
 use super::piece::{self, Head, Piece};
 use crate::disk::{Durability, FileName, Op};
 use crate::mvcc::history::import::Import;
+use crate::mvcc::history::record::Record;
 use crate::seeded::{self, Bug};
 use crate::types::Seq;
 
 const FILE: FileName = FileName::Incoming;
+
+/// Hints are written when they are so many bytes.
+pub(super) const HINTS_BYTES: usize = 256 << 10;
 
 /// A transfer on its way here. Its operations are carried out one after the other.
 #[derive(Debug)]
@@ -24,6 +29,8 @@ pub struct Spool {
     /// The sender knows that everything before this is here.
     told: Seq,
     history: Import,
+    /// Of the last records; in no write yet.
+    hints: Vec<u8>,
     /// A record made no sense, and none behind it is kept: whoever installs this finds it short, and says so.
     is_damaged: bool,
     /// Of `incoming`, when all steps are done.
@@ -61,6 +68,7 @@ impl Spool {
             next: Seq(0),
             told: Seq(0),
             history,
+            hints: Vec::new(),
             is_damaged: false,
             len: 0,
             steps: [Step::Disk(Op::Create { file: FILE, len: 0 })].into(),
@@ -102,10 +110,9 @@ impl Spool {
             }
             Piece::Records { bytes, .. } => {
                 self.is_damaged = self.is_damaged
-                    || !piece::records(bytes)
-                        .all(|record| record.is_some_and(|record| self.history.add(&record)));
+                    || !piece::records(bytes).all(|record| record.is_some_and(|record| self.add(&record)));
             }
-            Piece::Chunks(_) | Piece::Commit => return None,
+            Piece::Hints(_) | Piece::Chunks(_) | Piece::Commit => return None,
         }
         self.next = piece.behind();
         if self.is_complete() {
@@ -153,12 +160,25 @@ impl Spool {
         }
     }
 
+    /// False if the record makes no sense here.
+    fn add(&mut self, record: &Record<'_>) -> bool {
+        match Hint::of(record) {
+            Some(hint) if self.history.add(record) => hint.encode(&mut self.hints),
+            _ => return false,
+        }
+        true
+    }
+
     fn is_complete(&self) -> bool {
         self.head.as_ref().is_some_and(|head| self.next > head.last_seq)
     }
 
     fn write_history(&mut self) {
         self.steps.extend(std::iter::from_fn(|| self.history.poll()).map(Step::Disk));
+        if self.hints.len() >= HINTS_BYTES || self.is_complete() {
+            let hints = std::mem::take(&mut self.hints);
+            self.write(&Piece::Hints(hints.into()));
+        }
     }
 
     fn write(&mut self, piece: &Piece) {

@@ -1,22 +1,26 @@
 //! From pieces to an installed state, on a disk in memory.
 
+use bytes::Bytes;
 use raft::{LogIndex, MemberId, SnapshotMeta, Term};
 
 use super::install::{Error, install};
-use super::spool::{Spool, Stage};
+use super::piece::PREFIX;
+use super::spool::{HINTS_BYTES, Spool, Stage};
 use super::{Head, Piece};
 use crate::disk::mem::MemDisk;
 use crate::disk::{Disk, FileName, Op};
-use crate::map::Limits;
+use crate::map::{self, Limits};
 use crate::mvcc::history::record::{self, Change, NewRecord};
-use crate::mvcc::history::{Config, History};
+use crate::mvcc::history::{Config, History, OpenError};
 use crate::mvcc::store::State;
-use crate::replica::payload::Members;
+use crate::replica::payload::{Members, Payload};
 use crate::types::{LeaseId, Revision, Seq};
 use crate::wal::EntryId;
 
 const RECORDS: u64 = 1000;
-const VALUE: [u8; 4000] = [b'v'; 4000];
+const VALUE: [u8; 16_000] = [b'v'; 16_000];
+/// So long that hints take more than one piece.
+const KEY_LEN: usize = HINTS_BYTES / RECORDS as usize;
 const APPLIED: EntryId = EntryId { index: 2000, term: 3 };
 const LIMITS: Limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
 
@@ -28,7 +32,7 @@ fn piece(at: u64, seq: u64) -> Piece {
         &mut bytes,
         Seq(seq),
         None,
-        &NewRecord { main, sub: 0, prev: None, key: &seq.to_be_bytes(), change },
+        &NewRecord { main, sub: 0, prev: None, key: format!("{seq:KEY_LEN$}").as_bytes(), change },
     );
     record::seal(&mut bytes, true);
     Piece::Records { at: Seq(at), behind: Seq(at + 1), bytes: bytes.into() }
@@ -80,16 +84,47 @@ fn a_state_whose_index_has_no_room_is_installed_when_there_is_some() {
     assert_eq!(install(&mut disk, LIMITS), Ok(Some(APPLIED.index)));
 }
 
-#[test]
-fn records_that_are_out_of_order_rotten_or_gone_are_not_installed() {
-    let (spool, mut rotten) = receive(|at| at);
-    let (file, mut gone) = (spool.files().nth(1).unwrap(), rotten.clone());
-    let mut bytes = rotten.content(file).unwrap().to_vec();
+fn rot(disk: &mut MemDisk, file: FileName) {
+    let mut bytes = disk.content(file).unwrap().to_vec();
     bytes[1000] ^= 1;
-    rotten.put(file, bytes);
-    gone.run(Op::Remove { file }).unwrap();
+    disk.put(file, bytes);
+}
+
+#[test]
+fn records_that_are_out_of_order_or_gone_and_rotten_hints_are_not_installed() {
+    let (spool, mut rotten) = receive(|at| at);
+    let mut gone = rotten.clone();
+    rot(&mut rotten, FileName::Incoming);
+    gone.run(Op::Remove { file: spool.files().nth(1).unwrap() }).unwrap();
     for mut disk in [receive(|at| if at == 500 { 499 } else { at }).1, rotten, gone] {
         let outcome = install(&mut disk, LIMITS);
         assert!(matches!(outcome, Err(Error::Damaged(_))), "{outcome:?}");
     }
+}
+
+#[test]
+fn a_value_that_rots_before_it_is_installed_is_found_by_who_reads_it() {
+    let (spool, mut disk) = receive(|at| at);
+    rot(&mut disk, spool.files().next().unwrap());
+    let mut rest = Bytes::copy_from_slice(disk.content(FileName::Incoming).unwrap());
+    let next = || Piece::decode(&rest.split_to(PREFIX + Piece::len_of(rest.first_chunk()?)));
+    let pieces: Vec<_> = std::iter::from_fn(next).collect();
+    let [Piece::Head(_), Piece::Hints(_), Piece::Hints(_), Piece::Chunks(chunks), Piece::Commit] =
+        &pieces[..]
+    else {
+        panic!("{} pieces", pieces.len());
+    };
+    assert_eq!(install(&mut disk, LIMITS), Ok(Some(APPLIED.index)));
+    let mark = Payload::found(&map::open(&mut disk, None, LIMITS).unwrap()).unwrap().unwrap().mark;
+    let mut history = History::open(Config::default(), chunks.clone(), mark, Vec::new(), &mut disk).unwrap();
+    let mut read = |seq| {
+        while let Err(cold) = history.records().record(Seq(seq)) {
+            history.fetch(&cold);
+            let (token, op) = history.poll_disk().unwrap();
+            history.on_completed(token, disk.run(op))?;
+        }
+        Ok(())
+    };
+    assert!(read(RECORDS).is_ok());
+    assert!(matches!(read(1), Err(OpenError::Damaged(_))));
 }

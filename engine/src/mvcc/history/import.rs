@@ -20,6 +20,7 @@ const GATHERED: usize = 4;
 #[derive(Debug)]
 pub struct Import {
     config: Config,
+    durability: Durability,
     /// Where the next chunk goes.
     segment: u64,
     offset: u64,
@@ -32,11 +33,12 @@ pub struct Import {
 }
 
 impl Import {
-    /// Into files from number `segment` on, none of which is there.
-    pub fn new(config: Config, segment: u64) -> Import {
+    /// Into files from number `segment` on, none of which is there, by writes of this `durability`.
+    pub fn new(config: Config, segment: u64, durability: Durability) -> Import {
         let last = (Seq(0), Revision::INITIAL);
         Import {
             config,
+            durability,
             segment,
             offset: 0,
             packed: None,
@@ -118,7 +120,7 @@ impl Import {
         let data = Bytes::from(std::mem::take(&mut self.gathered));
         if !data.is_empty() {
             let (file, offset) = (FileName::History(self.segment), self.offset - data.len() as u64);
-            self.ops.push_back(Op::Write { file, offset, data, durability: Durability::Cached });
+            self.ops.push_back(Op::Write { file, offset, data, durability: self.durability });
         }
     }
 

@@ -57,7 +57,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::disk::{self, Disk, DiskError, FileName, Op, Outcome, Output, Owner, Token};
+use crate::disk::{self, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Owner, Token};
 use crate::mvcc::Cold;
 use crate::types::{Revision, Seq};
 use chunk::{Active, Table};
@@ -233,7 +233,7 @@ impl History {
 
     /// Begins the history that is to take this one's place, in files whose numbers this one will never reach.
     pub fn successor(&self) -> Import {
-        Import::new(self.config, self.next_segment + (1 << 32))
+        Import::new(self.config, self.next_segment + (1 << 32), Durability::DropBehind)
     }
 
     /// What can be read.

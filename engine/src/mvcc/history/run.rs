@@ -76,7 +76,7 @@ impl History {
 }
 
 /// The table of a chunk that comes from the disk. Errors: it is damaged, or one of the records is.
-pub fn verify(info: &ChunkInfo, data: &[u8]) -> Result<Table, OpenError> {
+fn verify(info: &ChunkInfo, data: &[u8]) -> Result<Table, OpenError> {
     let damaged =
         |what: String| OpenError::Damaged(format!("{} at offset {}: {what}", info.file(), info.offset));
     let tail = data.len() - Table::tail_len(info.records).min(data.len());
@@ -92,7 +92,7 @@ pub fn verify(info: &ChunkInfo, data: &[u8]) -> Result<Table, OpenError> {
 }
 
 /// The records of a verified chunk, which stands for those up to `last`, from `from` on.
-pub fn run<'a>(table: &'a Table, bytes: &'a [u8], from: Seq, last: Seq) -> Run<'a> {
+fn run<'a>(table: &'a Table, bytes: &'a [u8], from: Seq, last: Seq) -> Run<'a> {
     Run { bytes, rows: table.rows_from(from).iter(), behind: Seq(last.0 + 1) }
 }
 

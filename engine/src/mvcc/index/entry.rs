@@ -33,11 +33,15 @@ impl KeyEntry {
         !self.tombstone
     }
 
+    /// Whether its numbers are within the ranges above.
+    pub fn is_possible(&self) -> bool {
+        (0..=self.modified.0).contains(&self.created.0) && self.version >= 0
+    }
+
     /// The bytes kept in the tree.
     pub fn encode(&self) -> Encoded {
-        let age = self.modified.0.checked_sub(self.created.0).filter(|_| self.created.0 >= 0);
-        let age = age.filter(|&age| age >= 0 && self.version >= 0);
-        let Some(age) = age else { panic!("no version of a key looks like this: {self:?}") };
+        assert!(self.is_possible(), "no version of a key looks like this: {self:?}");
+        let age = self.modified.0 - self.created.0;
         let mut out = Encoded { bytes: [0; ENCODED_MAX], len: 0 };
         let flag = |set, bit| if set { bit } else { 0 };
         out.push(&[flag(self.tombstone, TOMBSTONE) | flag(self.lease != LeaseId::NONE, LEASE)]);

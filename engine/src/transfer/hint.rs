@@ -1,0 +1,97 @@
+//! What the index needs of a record, noted while it passes: a state is indexed without reading its values back.
+//!
+//! The idea and the name are those of Bitcask's hint files.
+//!
+//! ```text
+//! length of key u32 │ length of entry u8 │ key │ entry, as the index has it
+//! ```
+
+use crate::mvcc::history::record::Record;
+use crate::mvcc::index::entry::KeyEntry;
+use crate::types::{LeaseId, Revision};
+
+/// A version of a key, without its value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hint<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    /// Its entry if this were its only version: a tombstone knows nothing of the generation that it ends.
+    pub entry: KeyEntry,
+}
+
+impl<'a> Hint<'a> {
+    /// `None` if no version of a key looks like this record, which comes from a peer.
+    pub fn of(record: &Record<'a>) -> Option<Hint<'a>> {
+        let fields = record.fields();
+        let entry = KeyEntry {
+            seq: record.seq(),
+            modified: record.main(),
+            created: Revision(fields.create_revision),
+            version: fields.version,
+            wire_len: record.wire().len() as u32,
+            lease: LeaseId(fields.lease),
+            tombstone: record.is_tombstone(),
+        };
+        entry.is_possible().then_some(Hint { key: fields.key, entry })
+    }
+
+    /// Appends its bytes.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let entry = self.entry.encode();
+        out.extend_from_slice(&(self.key.len() as u32).to_le_bytes());
+        out.push(entry.len() as u8);
+        out.extend_from_slice(self.key);
+        out.extend_from_slice(&entry);
+    }
+
+    /// Takes one off the front of `bytes`; `None` if there is none.
+    pub fn take(bytes: &mut &'a [u8]) -> Option<Hint<'a>> {
+        let (&[key_len @ .., entry_len], rest) = bytes.split_first_chunk::<5>()?;
+        let (key, rest) = rest.split_at_checked(u32::from_le_bytes(key_len) as usize)?;
+        let (entry, rest) = rest.split_at_checked(entry_len.into())?;
+        *bytes = rest;
+        Some(Hint { key, entry: KeyEntry::decode(entry)? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mvcc::history::record::{self, Change, NewRecord};
+    use crate::types::Seq;
+
+    /// A record of revision 9.
+    fn record(change: Change<'_>) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        record::encode(
+            &mut bytes,
+            Seq(4),
+            None,
+            &NewRecord { main: Revision(9), sub: 0, prev: None, key: b"key", change },
+        );
+        bytes
+    }
+
+    fn put(created: i64, version: i64) -> Change<'static> {
+        Change::Put { value: b"value", created: Revision(created), version, lease: LeaseId(-3) }
+    }
+
+    #[test]
+    fn hints_round_trip_and_a_part_of_one_is_none() {
+        for record in [put(5, 2), Change::Delete].map(record) {
+            let (hint, mut bytes) = (Hint::of(&Record::trusted(&record)).unwrap(), Vec::new());
+            hint.encode(&mut bytes);
+            let mut rest = &bytes[..];
+            assert_eq!((Hint::take(&mut rest), rest.len()), (Some(hint), 0));
+            assert!((0..bytes.len()).all(|len| Hint::take(&mut &bytes[..len]).is_none()));
+        }
+    }
+
+    /// The index asserts it, and a committed spool would have stopped every start.
+    #[test]
+    fn a_version_that_cannot_be_has_no_hint() {
+        for record in [put(10, 1), put(-1, 1), put(5, -1)].map(record) {
+            assert_eq!(Hint::of(&Record::trusted(&record)), None);
+        }
+    }
+}
