@@ -8,7 +8,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::probe::flush::median;
 use crate::probe::{direct, limits, ring};
 
 /// Something that costs latency.
@@ -106,7 +105,9 @@ fn median_lateness() -> Duration {
         std::thread::sleep(WAIT);
         begun.elapsed() - WAIT
     };
-    median((0..101).map(late).collect())
+    let mut times: [Duration; 101] = std::array::from_fn(late);
+    times.sort_unstable();
+    times[times.len() / 2]
 }
 
 /// Most clock sources are read without the kernel; some are not.

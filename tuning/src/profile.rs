@@ -228,10 +228,7 @@ pub fn log_mode(driver: Driver, times: Option<FlushTimes>) -> Choice<LogMode> {
     let slower_max = if driver == Driver::Ring { DSYNC_SLOWER_MAX } else { 1.0 };
     let is_slower = dsync.as_secs_f64() > slower_max * fdatasync.as_secs_f64();
     let mode = if is_slower { LogMode::Fdatasync } else { LogMode::Dsync };
-    Choice::new(
-        mode,
-        format!("O_DSYNC {dsync:.0?}, write and fdatasync {fdatasync:.0?} (median of {samples})"),
-    )
+    Choice::new(mode, format!("O_DSYNC {dsync:.0?}, write and fdatasync {fdatasync:.0?} (best of {samples})"))
 }
 
 fn io_memory(memlock_bytes: Option<u64>, executors: usize) -> Choice<usize> {
@@ -314,7 +311,7 @@ mod tests {
             let [dsync, fdatasync] = [dsync, fdatasync].map(Duration::from_micros);
             let choice = log_mode(driver, Some(FlushTimes { dsync, fdatasync, samples: 9 }));
             assert_eq!(choice.value, mode);
-            assert!(choice.reason.contains("median of 9"), "{}", choice.reason);
+            assert!(choice.reason.contains("best of 9"), "{}", choice.reason);
         }
     }
 

@@ -1,17 +1,15 @@
 //! How long until a write is durable: by `O_DSYNC`, and by a write with `fdatasync` after it?
 //!
-//! Both are timed in turns on one file that is written beforehand, as log segments are, while every other CPU
-//! is kept busy: on a quiet host `O_DSYNC` looks better than it will be under load.
+//! Both are timed in turns on one file that is written beforehand, as log segments are. The best time of each counts: whatever
+//! else uses the disk or the processors at a start only adds to some of them, and the choice holds for the life of the process.
 //!
 //! The writes here block, so what an asynchronous `O_DSYNC` write pays for its detour through a kernel worker
-//! is not in the numbers. A driver that can time its own writes should, and give the result to
-//! [`log_mode`](crate::profile::log_mode) all the same.
+//! is not in the numbers, however busy the host is.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
@@ -27,10 +25,10 @@ pub(crate) const BLOCKS: u64 = 64;
 /// Each way is timed at least so often, however slow the disk.
 const SAMPLES_MIN: usize = 5;
 
-/// And never more often: enough for a median.
+/// And never more often.
 const SAMPLES_MAX: usize = 1000;
 
-/// Median times of one durable write.
+/// Best times of one durable write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlushTimes {
     /// One `O_DSYNC` write.
@@ -41,11 +39,14 @@ pub struct FlushTimes {
     pub samples: usize,
 }
 
-/// Times both in `dir` for about `budget`, with the CPUs but one busy. Blocks; the file is unlinked at once.
+/// Times both in `dir` for about `budget`. Blocks; the file is unlinked at once.
 pub fn measure(dir: &Path, budget: Duration) -> io::Result<FlushTimes> {
     let (dsync, plain) = open_both(dir)?;
     let buf = AlignedBuf::new(BLOCK_BYTES, BLOCK_BYTES);
-    with_busy_cpus(|| time_in_turns(&dsync, &plain, &buf, budget))
+    best_of_turns(budget, |turn| {
+        let write = |file: &File| file.write_all_at(buf.as_slice(), turn % BLOCKS * BLOCK_BYTES as u64);
+        Ok([timed(|| write(&dsync))?, timed(|| write(&plain).and_then(|()| plain.sync_data()))?])
+    })
 }
 
 /// A new file in `dir` of so many blocks, written and already unlinked, opened past the page cache with `O_DSYNC` and
@@ -79,21 +80,19 @@ fn open_named(path: &Path) -> io::Result<(File, File)> {
     Ok((open(OFlags::DSYNC, false)?, plain))
 }
 
-fn time_in_turns(dsync: &File, plain: &File, buf: &AlignedBuf, budget: Duration) -> io::Result<FlushTimes> {
-    let (mut by_dsync, mut by_fdatasync) = (Vec::new(), Vec::new());
+fn best_of_turns(
+    budget: Duration,
+    mut turn: impl FnMut(u64) -> io::Result<[Duration; 2]>,
+) -> io::Result<FlushTimes> {
+    let mut best = FlushTimes { dsync: Duration::MAX, fdatasync: Duration::MAX, samples: 0 };
     let begun = Instant::now();
-    let mut block = 0;
-    while by_dsync.len() < SAMPLES_MIN || (begun.elapsed() < budget && by_dsync.len() < SAMPLES_MAX) {
-        let at = block % BLOCKS * BLOCK_BYTES as u64;
-        block += 1;
-        by_dsync.push(timed(|| dsync.write_all_at(buf.as_slice(), at))?);
-        by_fdatasync.push(timed(|| {
-            plain.write_all_at(buf.as_slice(), at)?;
-            plain.sync_data()
-        })?);
+    while best.samples < SAMPLES_MIN || (begun.elapsed() < budget && best.samples < SAMPLES_MAX) {
+        let [dsync, fdatasync] = turn(best.samples as u64)?;
+        best.dsync = best.dsync.min(dsync);
+        best.fdatasync = best.fdatasync.min(fdatasync);
+        best.samples += 1;
     }
-    let samples = by_dsync.len();
-    Ok(FlushTimes { dsync: median(by_dsync), fdatasync: median(by_fdatasync), samples })
+    Ok(best)
 }
 
 fn timed(work: impl FnOnce() -> io::Result<()>) -> io::Result<Duration> {
@@ -101,48 +100,17 @@ fn timed(work: impl FnOnce() -> io::Result<()>) -> io::Result<Duration> {
     work().map(|()| begun.elapsed())
 }
 
-/// The middle one of some times.
-pub(crate) fn median(mut times: Vec<Duration>) -> Duration {
-    times.sort_unstable();
-    times[times.len() / 2]
-}
-
-/// Runs `work` while a thread spins for each CPU but one.
-fn with_busy_cpus<T>(work: impl FnOnce() -> T) -> T {
-    let others = std::thread::available_parallelism().map_or(0, |cpus| cpus.get() - 1);
-    let stop = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        for _ in 0..others {
-            scope.spawn(|| {
-                while !stop.load(Ordering::Relaxed) {
-                    std::hint::spin_loop();
-                }
-            });
-        }
-        // Dropped at the end of `work` even if that is a panic: the threads must not outlive it.
-        let _stop = StopOnDrop(&stop);
-        work()
-    })
-}
-
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Of three members that started together, one or two took the slower way for good.
     #[test]
-    fn the_middle_one_is_the_median() {
-        for (times, middle) in [(&[3u64] as &[u64], 3), (&[9, 1, 5], 5), (&[4, 1, 2, 3], 3)] {
-            let times = times.iter().map(|ms| Duration::from_millis(*ms)).collect();
-            assert_eq!(median(times), Duration::from_millis(middle));
-        }
+    fn a_busy_start_does_not_decide() {
+        let turns = [[261, 170], [838, 95], [91, 213], [412, 186], [335, 2000]];
+        let best = best_of_turns(Duration::ZERO, |turn| Ok(turns[turn as usize].map(Duration::from_micros)))
+            .unwrap();
+        assert_eq!([best.dsync, best.fdatasync], [91, 95].map(Duration::from_micros));
     }
 
     #[test]
