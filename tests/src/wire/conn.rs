@@ -98,6 +98,8 @@ pub struct Conn {
     next_stream: u32,
     window: i64,
     window_initial: i64,
+    /// Bytes of DATA for which the server has no new credit yet.
+    uncredited: usize,
     /// A header block still waiting for CONTINUATION frames.
     partial: Option<Frame>,
     server_settings: Vec<(u16, u32)>,
@@ -139,6 +141,7 @@ impl Conn {
             next_stream: 1,
             window: WINDOW_DEFAULT,
             window_initial: WINDOW_DEFAULT,
+            uncredited: 0,
             partial: None,
             server_settings: Vec::new(),
         })
@@ -257,8 +260,11 @@ impl Conn {
     }
 
     fn on_data(&mut self, frame: &Frame) -> io::Result<()> {
-        if !frame.payload.is_empty() {
-            self.send(&window_update(0, frame.payload.len() as u32))?;
+        self.uncredited += frame.payload.len();
+        // Not for each short answer: the send would count as time of the call.
+        if self.uncredited >= FRAME_SIZE_MAX {
+            let credit = std::mem::take(&mut self.uncredited);
+            self.send(&window_update(0, credit as u32))?;
         }
         if let Some(stream) = self.streams.get_mut(&frame.stream) {
             stream.body.extend_from_slice(frame.content()?);
