@@ -17,7 +17,7 @@ use crate::wake::yield_once;
 /// nothing that goes on for long does so without [`yield_to_io`].
 const PREEMPT: Duration = Duration::from_secs(1);
 
-/// Longer than it takes to begin to wait, shorter than a look at the rings.
+/// Longer than it usually takes to begin to wait, shorter than a look at the rings.
 const SOON: Duration = Duration::from_micros(2);
 
 pub(super) fn run<T>(profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
@@ -60,12 +60,17 @@ pub(super) async fn sleep(time: Duration) {
 }
 
 /// Timers are looked at after the rings, so whoever waits for one that is due at once goes on after them.
-///
-/// The first poll always waits. A timer whose time passed before anybody looked at it, because this thread was away, would not.
 pub(super) async fn yield_to_io() {
+    wait_at_least(SOON).await;
+}
+
+/// The first poll always waits. A timer whose time passed before anybody looked at it would not: this thread was away, or the
+/// clock takes longer than that to be read, each time. So the next one is longer.
+async fn wait_at_least(mut time: Duration) {
     let mut has_waited = false;
     while !has_waited {
-        let mut timer = pin!(glommio::timer::sleep(SOON));
+        let mut timer = pin!(glommio::timer::sleep(time));
+        time *= 2;
         poll_fn(|context| {
             let polled = timer.as_mut().poll(context);
             has_waited |= polled.is_pending();
@@ -95,5 +100,11 @@ mod tests {
         });
         // Where io_uring is refused there is nothing to check.
         drop(checked);
+    }
+
+    /// A member whose clock took two microseconds to be read tried the same timer for ever, and served nobody.
+    #[test]
+    fn a_wait_that_is_shorter_than_a_look_at_the_clock_ends() {
+        drop(run_beside(wait_at_least(Duration::from_nanos(1))));
     }
 }
