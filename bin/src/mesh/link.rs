@@ -31,8 +31,8 @@ const OFFLINE_MAX: usize = 256 << 10;
 /// Chunks up to this size leave with their neighbours, by one send.
 const GATHERED_MAX: usize = 16 << 10;
 
-/// A connection and its first words take no longer.
-const DIAL_MAX: Duration = Duration::from_secs(2);
+/// What a connection and its first words may take, at least and at most.
+const PATIENCE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
 
 /// Pause after a connection was lost or refused, doubled up to the second.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -191,12 +191,14 @@ impl Link {
     }
 
     async fn run(&self, node: &Rc<Node>) {
-        let (mut pause, mut attempt) = (PAUSE.0, 0);
+        let (mut pause, mut attempt, mut patience) = (PAUSE.0, 0, Patience::new());
         let mut complaints = Complaints::new();
         while !self.ended.get() {
             let begun = Instant::now();
-            let outcome = match self.dial(node, attempt).await {
+            let dialled = node.runtime.in_time(patience.0, self.dial(node, attempt)).await;
+            let outcome = match dialled.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
+                    patience.on_welcomed(begun.elapsed());
                     complaints.settle(node, self);
                     *self.stream.borrow_mut() = Some(stream);
                     let stands = Instant::now();
@@ -209,6 +211,7 @@ impl Link {
                 }
                 Err(error) => {
                     attempt += 1;
+                    patience.on_failed();
                     Err(error)
                 }
             };
@@ -267,13 +270,7 @@ impl Link {
             (url.ok_or_else(|| io::Error::other("it has no peer URL"))?, attempt / count)
         };
         let url = Url::parse(&url).map_err(io::Error::other)?;
-        let mut dialling = pin!(self.greet(node, &url, round));
-        let mut late = pin!(node.runtime.sleep(DIAL_MAX));
-        poll_fn(|context| match dialling.as_mut().poll(context) {
-            Poll::Ready(outcome) => Poll::Ready(outcome),
-            Poll::Pending => late.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into())),
-        })
-        .await
+        self.greet(node, &url, round).await
     }
 
     async fn greet(&self, node: &Rc<Node>, url: &Url, round: usize) -> io::Result<Stream> {
@@ -317,6 +314,26 @@ async fn address_of(node: &Rc<Node>, url: &Url, round: usize) -> io::Result<Addr
         return Ok(Address::Tcp(SocketAddr::new(ip, port)));
     }
     node.mesh.names.address_of(node.runtime, url.address(), round).await.map(Address::Tcp)
+}
+
+/// How long the next attempt to connect may take. What ended a connection often takes the first packet of the next one too, and
+/// the kernel sends that again only after a second: a whole election timeout. A new attempt is sooner.
+struct Patience(Duration);
+
+impl Patience {
+    fn new() -> Patience {
+        Patience(PATIENCE.1)
+    }
+
+    /// Members that are far away take their time each time.
+    fn on_welcomed(&mut self, took: Duration) {
+        self.0 = (took * 4).clamp(PATIENCE.0, PATIENCE.1);
+    }
+
+    /// Slowly: more often than not it was another packet that was lost, and the way is as short as before.
+    fn on_failed(&mut self) {
+        self.0 = (self.0 * 5 / 4).min(PATIENCE.1);
+    }
 }
 
 /// What was said of a member that cannot be reached: each trouble once a minute, and that it is over.
@@ -366,6 +383,19 @@ impl Complaints {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Packets that were lost for 60 ms kept members apart for one or two seconds.
+    #[test]
+    fn a_near_member_is_dialled_again_before_the_kernel_would() {
+        for (took, expected) in [(1, [250, 312, 390, 488]), (300, [1200, 1500, 1875, 2000])] {
+            let mut patience = Patience::new();
+            patience.on_welcomed(Duration::from_millis(took));
+            for millis in expected {
+                assert_eq!(patience.0.as_millis(), millis, "the last connection took {took} ms");
+                patience.on_failed();
+            }
+        }
+    }
 
     #[test]
     fn troubles_that_take_turns_are_told_once_a_minute_each() {
