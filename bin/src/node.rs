@@ -126,6 +126,8 @@ pub struct Parts {
     pub mesh: Mesh,
     /// How many of these may be connected.
     pub clients_max: u64,
+    /// How many files may be kept open for cold reads that need not wait.
+    pub peeks_max: usize,
     /// Of hashing passwords.
     pub bcrypt_cost: u32,
     /// How long requests to the JSON gateway may be, if there is one.
@@ -192,12 +194,12 @@ impl Node {
     /// A node of one executor, which must be the one this is called on.
     pub fn new(parts: Parts) -> Rc<Node> {
         let Parts { runtime, replica, front, log, log_files, disks, metrics, mesh, .. } = parts;
-        let Parts { clients_max, bcrypt_cost, gateway_len_max, .. } = parts;
+        let Parts { clients_max, peeks_max, bcrypt_cost, gateway_len_max, .. } = parts;
         let news = News::new(log.clone(), &replica);
         Rc::new(Node {
             lobby: Lobby::new(runtime, replica, front, log, metrics, clients_max, gateway_len_max),
             log_files,
-            peeks: RefCell::new(Peeks::new(disks.root().to_owned())),
+            peeks: RefCell::new(Peeks::new(disks.root().to_owned(), peeks_max)),
             disks,
             mesh,
             piggyback: RefCell::default(),

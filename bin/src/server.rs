@@ -45,7 +45,7 @@ use net::grpc;
 use net::http::access::Access;
 use net::http::endpoints::{Port, Traffic};
 use net::jwt::Jwt;
-use tuning::probe::limits::{FDS_RESERVED, open_files};
+use tuning::probe::limits::{Descriptors, open_files};
 use tuning::profile::Profile;
 
 use crate::bootstrap::addresses::{LOOK_UP_MAX, resolve_by_system};
@@ -431,8 +431,8 @@ async fn serve(config: &Config, log: Logger, signals: &Signals, prepared: Prepar
     let (peer_door, dialer) = tls::open(runtime, &log, Kind::Peer, prepared.peer_tls);
     let mesh = Mesh::new(mesh_settings(config, dir.identity(), prepared.joined), dialer);
     let executors = prepared.profile.executors.value;
-    // A crowd that had all of them would keep the log from its next segment.
-    let clients_max = open_files().unwrap_or(u64::MAX).saturating_sub(FDS_RESERVED) / executors as u64;
+    let descriptors = Descriptors::of(open_files());
+    let clients_max = descriptors.clients / executors as u64;
     let parts = Parts {
         runtime,
         replica,
@@ -443,6 +443,7 @@ async fn serve(config: &Config, log: Logger, signals: &Signals, prepared: Prepar
         metrics,
         mesh,
         clients_max,
+        peeks_max: descriptors.peeks,
         bcrypt_cost: config.bcrypt_cost,
         gateway_len_max: gateway_len_max(config),
     };

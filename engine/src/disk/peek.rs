@@ -16,15 +16,13 @@ use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::FileName;
 
-/// Open files kept at most: 16 GiB of history. All are forgotten when there are more.
-const FILES_MAX: usize = 256;
-
 /// Files of a data directory that may be looked into. To open one may wait for the disk, so that is not done here.
 #[derive(Debug)]
 pub struct Peeks {
     root: PathBuf,
     /// `None` while it is being opened.
     files: BTreeMap<FileName, Option<File>>,
+    files_max: usize,
 }
 
 /// What a look found.
@@ -39,9 +37,9 @@ pub enum Peeked {
 }
 
 impl Peeks {
-    /// Nothing is open yet.
-    pub fn new(root: PathBuf) -> Peeks {
-        Peeks { root, files: BTreeMap::new() }
+    /// Nothing is open yet. All files are forgotten when there would be more than `files_max`, which is at least 1.
+    pub fn new(root: PathBuf, files_max: usize) -> Peeks {
+        Peeks { root, files: BTreeMap::new(), files_max }
     }
 
     /// `len` bytes of `file`, if they are in memory. Does not block.
@@ -50,7 +48,7 @@ impl Peeks {
             Some(Some(opened)) => read(opened, offset, len).map_or(Peeked::Elsewhere, Peeked::Here),
             Some(None) => Peeked::Elsewhere,
             None => {
-                if self.files.len() >= FILES_MAX {
+                if self.files.len() >= self.files_max {
                     self.files.clear();
                 }
                 self.files.insert(file, None);
@@ -95,7 +93,7 @@ mod tests {
         let root = std::env::temp_dir().join(format!("kontiki-{}-peek", std::process::id()));
         std::fs::create_dir_all(root.join("history")).unwrap();
         std::fs::write(root.join(FILE.path()), b"0123456789").unwrap();
-        let mut peeks = Peeks::new(root.clone());
+        let mut peeks = Peeks::new(root.clone(), 1);
         assert_eq!(peeks.read(FILE, 2, 3), Peeked::Unopened(root.join(FILE.path())));
         assert_eq!(peeks.read(FILE, 2, 3), Peeked::Elsewhere, "it is being opened");
         peeks.add(FILE, open(&root.join(FILE.path())).unwrap());
@@ -111,10 +109,10 @@ mod tests {
 
     #[test]
     fn open_files_are_bounded() {
-        let mut peeks = Peeks::new(PathBuf::new());
+        let mut peeks = Peeks::new(PathBuf::new(), 256);
         for number in 0..1000 {
             assert!(matches!(peeks.read(FileName::History(number), 0, 1), Peeked::Unopened(_)));
-            assert!(peeks.files.len() <= FILES_MAX);
+            assert!(peeks.files.len() <= 256);
         }
     }
 }

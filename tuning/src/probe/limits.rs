@@ -10,10 +10,33 @@ use crate::Obstacle;
 pub const MEMLOCK_BYTES_MIN: u64 = 512 * 1024;
 
 /// Descriptors kept for files of the server's own; etcd ends when the limit is not above it.
-pub const FDS_RESERVED: u64 = 150;
+const FDS_RESERVED: u64 = 150;
+
+/// A large store has more files than those: it gets a quarter of the rest, up to this many.
+const FDS_OF_STORE_MAX: u64 = 512;
 
 /// With this capability the limit of locked memory does not hold.
 const CAP_IPC_LOCK: u32 = 14;
+
+/// Who gets how many of the files that a process may have open. A crowd that had all of them would keep the store from its next
+/// file, and that is the end of a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Descriptors {
+    /// Connections of clients, on all cores together.
+    pub clients: u64,
+    /// Files of the history that stay open for reads from the page cache: 16 GiB of it at most. As many are left to segments of
+    /// the log, and to removed files whose room is being given back.
+    pub peeks: usize,
+}
+
+impl Descriptors {
+    /// Shares out a `limit` of [`open_files`].
+    pub fn of(limit: Option<u64>) -> Descriptors {
+        let rest = limit.unwrap_or(u64::MAX).saturating_sub(FDS_RESERVED);
+        let of_store = (rest / 4).min(FDS_OF_STORE_MAX);
+        Descriptors { clients: rest - of_store, peeks: (of_store as usize / 2).max(1) }
+    }
+}
 
 /// Bytes of memory this process may lock; `None` is no limit.
 pub fn memlock_bytes() -> Option<u64> {
@@ -85,6 +108,14 @@ mod tests {
         }
         let text = check_memlock(Some(64 << 10)).unwrap_err().to_string();
         assert!(text.contains("64 KiB") && text.contains("LimitMEMLOCK="), "{text}");
+    }
+
+    /// Files for peeks came on top of all that was shared out, and a crowd beside a list ended the member.
+    #[test]
+    fn clients_leave_descriptors_for_the_files_of_a_large_store() {
+        for (limit, clients, peeks) in [(151, 1, 1), (256, 80, 13), (1024, 656, 109), (65_536, 64_874, 256)] {
+            assert_eq!(Descriptors::of(Some(limit)), Descriptors { clients, peeks }, "{limit}");
+        }
     }
 
     #[test]
