@@ -33,8 +33,8 @@ use crate::flags::{self, Answer, Failure, Given, Note, Outcome, Start};
 use crate::logging::{self, Level};
 pub use security::{OwnCertificate, Security};
 pub use settings::{
-    Allowed, AutoCompaction, ClusterState, Config, Discovery, Keepalive, LogMode, MetricsDetail, Registry,
-    SocketOptions, SrvDiscovery,
+    Allowed, AutoCompaction, ClusterState, Config, Discovery, Endpoint, Keepalive, LogMode, MetricsDetail,
+    Registry, SocketOptions, SrvDiscovery,
 };
 
 /// Quota when `--quota-backend-bytes` is 0, as in etcd.

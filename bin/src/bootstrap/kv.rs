@@ -5,10 +5,14 @@ use http::{Request, Uri};
 use net::pb::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
+use net::tls::client::Client;
 use prost::Message;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 
-use crate::config::Registry;
+use crate::config::{Endpoint, Registry};
 
 /// The longest answer: a cluster has a few members.
 const ANSWER_LEN_MAX: usize = 1 << 20;
@@ -16,68 +20,101 @@ const ANSWER_LEN_MAX: usize = 1 << 20;
 /// Bytes before a message of gRPC: not compressed, and its length.
 const PREFIX_LEN: usize = 5;
 
-/// Reads. Endpoints are tried in order.
-pub fn range(registry: &Registry, request: &RangeRequest) -> Result<RangeResponse, String> {
-    call(registry, "/etcdserverpb.KV/Range", request)
+/// A client of a registry. Endpoints are tried in order.
+pub struct Kv<'a> {
+    /// Where it is, and who we are there.
+    pub registry: &'a Registry,
+    /// For endpoints that are secure.
+    pub tls: Client,
 }
 
-/// Writes.
-pub fn put(registry: &Registry, request: &PutRequest) -> Result<PutResponse, String> {
-    call(registry, "/etcdserverpb.KV/Put", request)
-}
+impl Kv<'_> {
+    /// Reads.
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, String> {
+        self.call("/etcdserverpb.KV/Range", request)
+    }
 
-fn call<A: Message + Default>(registry: &Registry, path: &str, request: &impl Message) -> Result<A, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("no executor: {error}"))?;
-    runtime.block_on(async {
-        let mut last = String::new();
-        for endpoint in &registry.endpoints {
-            let answer = call_one(registry, endpoint, path, request);
-            match tokio::time::timeout(registry.timeout, answer).await {
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(error)) => last = format!("{endpoint}: {error}"),
-                Err(_) => last = format!("{endpoint}: no answer within {:?}", registry.timeout),
+    /// Writes.
+    pub fn put(&self, request: &PutRequest) -> Result<PutResponse, String> {
+        self.call("/etcdserverpb.KV/Put", request)
+    }
+
+    fn call<A: Message + Default>(&self, path: &str, request: &impl Message) -> Result<A, String> {
+        let Registry { endpoints, timeout, .. } = self.registry;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| format!("no executor: {error}"))?;
+        runtime.block_on(async {
+            let mut last = String::new();
+            for endpoint in endpoints {
+                match tokio::time::timeout(*timeout, self.call_at(endpoint, path, request)).await {
+                    Ok(Ok(answer)) => return Ok(answer),
+                    Ok(Err(error)) => last = format!("{}: {error}", endpoint.address),
+                    Err(_) => last = format!("{}: no answer within {timeout:?}", endpoint.address),
+                }
             }
-        }
-        Err(last)
-    })
-}
+            Err(last)
+        })
+    }
 
-async fn call_one<A: Message + Default>(
-    registry: &Registry,
-    endpoint: &str,
-    path: &str,
-    request: &impl Message,
-) -> Result<A, String> {
-    let address = endpoint.strip_prefix("http://").unwrap_or(endpoint);
-    let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
-    let (client, connection) = h2::client::handshake(stream).await.map_err(|error| error.to_string())?;
-    let mut calls = Calls { client, address, token: None };
-    let work = async {
-        if let Some((name, password)) = &registry.user {
-            let login = AuthenticateRequest { name: name.clone(), password: password.clone() };
-            let answer: AuthenticateResponse = calls.call("/etcdserverpb.Auth/Authenticate", &login).await?;
-            calls.token = Some(answer.token);
+    async fn call_at<A: Message + Default>(
+        &self,
+        endpoint: &Endpoint,
+        path: &str,
+        request: &impl Message,
+    ) -> Result<A, String> {
+        let stream = TcpStream::connect(&endpoint.address).await.map_err(|error| error.to_string())?;
+        if !endpoint.is_secure {
+            return self.call_over(stream, endpoint, path, request).await;
         }
-        calls.call(path, request).await
-    };
-    tokio::select! {
-        answer = work => answer,
-        end = connection => Err(end.err().map_or("the connection was closed".to_owned(), |error| error.to_string())),
+        let (host, _port) = endpoint.address.rsplit_once(':').expect("it was connected to");
+        let host = host.trim_matches(['[', ']']).to_owned();
+        let name = ServerName::try_from(host).map_err(|error| error.to_string())?;
+        let connector = TlsConnector::from(self.tls.config());
+        let secured = connector.with_alpn(vec![b"h2".to_vec()]).connect(name, stream).await;
+        self.call_over(secured.map_err(|error| error.to_string())?, endpoint, path, request).await
+    }
+
+    async fn call_over<A: Message + Default>(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        endpoint: &Endpoint,
+        path: &str,
+        request: &impl Message,
+    ) -> Result<A, String> {
+        let (client, connection) = h2::client::handshake(stream).await.map_err(|error| error.to_string())?;
+        let mut calls = Calls { client, endpoint, token: None };
+        let work = async {
+            if let Some((name, password)) = &self.registry.user {
+                let login = AuthenticateRequest { name: name.clone(), password: password.clone() };
+                let answer: AuthenticateResponse =
+                    calls.call("/etcdserverpb.Auth/Authenticate", &login).await?;
+                calls.token = Some(answer.token);
+            }
+            calls.call(path, request).await
+        };
+        tokio::select! {
+            answer = work => answer,
+            end = connection => Err(end.err().map_or("the connection was closed".to_owned(), |error| error.to_string())),
+        }
     }
 }
 
 /// Calls on one connection.
 struct Calls<'a> {
     client: h2::client::SendRequest<Bytes>,
-    address: &'a str,
+    endpoint: &'a Endpoint,
     token: Option<String>,
 }
 
 impl Calls<'_> {
     async fn call<A: Message + Default>(&mut self, path: &str, request: &impl Message) -> Result<A, String> {
         let told = |error: &dyn std::fmt::Display| error.to_string();
-        let uri = Uri::builder().scheme("http").authority(self.address).path_and_query(path).build();
+        let scheme = if self.endpoint.is_secure { "https" } else { "http" };
+        let uri = Uri::builder()
+            .scheme(scheme)
+            .authority(self.endpoint.address.as_str())
+            .path_and_query(path)
+            .build();
         let mut head = Request::post(uri.map_err(|error| told(&error))?)
             .header("content-type", "application/grpc")
             .header("te", "trailers");

@@ -13,11 +13,13 @@
 use std::time::Duration;
 
 use net::pb::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use net::tls::protocol::{Protocol, Wishes};
 
 use super::initial::InitialCluster;
-use super::kv;
+use super::kv::Kv;
 use crate::config::Registry;
 use crate::logging::Logger;
+use crate::tls::Files;
 
 /// Between two looks at who is there.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
@@ -33,13 +35,17 @@ type Registered = (String, String);
 ///
 /// Blocks for as long as the others take. Errors are etcd's sentences.
 pub fn join(registry: &Registry, id: u64, own: &InitialCluster, log: &Logger) -> Result<String, String> {
+    // Versions and suites that flags name are about this member's own ports.
+    let (protocol, _) = Protocol::new(&Wishes::default())?;
+    let (_, ends) = Files::open(&registry.security, &protocol, log)?;
+    let kv = Kv { registry, tls: ends.client };
     let key = format!("{}/{id:x}", members_key(registry));
-    look(registry, &key, log)?;
+    look(&kv, &key, log)?;
     let request =
         PutRequest { key: key.clone().into(), value: own.to_string().into(), ..PutRequest::default() };
-    patiently("register member itself", log, || kv::put(registry, &request));
+    patiently("register member itself", log, || kv.put(&request));
     loop {
-        let (size, found) = look(registry, &key, log)?;
+        let (size, found) = look(&kv, &key, log)?;
         if found.len() >= size {
             let members: Vec<String> = found.into_iter().take(size).map(|(_, urls)| urls).collect();
             let cluster = members.join(",");
@@ -59,16 +65,16 @@ fn members_key(registry: &Registry) -> String {
 }
 
 /// How many there shall be, and who is there. Fails if there is no room for the member of `key`.
-fn look(registry: &Registry, key: &str, log: &Logger) -> Result<(usize, Vec<Registered>), String> {
+fn look(kv: &Kv<'_>, key: &str, log: &Logger) -> Result<(usize, Vec<Registered>), String> {
     const STEP: &str = "cluster status check";
-    let size_key = format!("/_etcd/registry/{}/_config/size", registry.token);
+    let size_key = format!("/_etcd/registry/{}/_config/size", kv.registry.token);
     let size = RangeRequest { key: size_key.into(), ..RangeRequest::default() };
-    let size = size_of(&patiently(STEP, log, || kv::range(registry, &size)))?;
-    let prefix = members_key(registry);
+    let size = size_of(&patiently(STEP, log, || kv.range(&size)))?;
+    let prefix = members_key(kv.registry);
     // Behind all keys that begin so.
     let end = format!("{}t", prefix.trim_end_matches('s'));
     let members = RangeRequest { key: prefix.into(), range_end: end.into(), ..RangeRequest::default() };
-    let found = registered(patiently(STEP, log, || kv::range(registry, &members)));
+    let found = registered(patiently(STEP, log, || kv.range(&members)));
     match found.iter().take(size).any(|(other, _)| other == key) || found.len() < size {
         true => Ok((size, found)),
         false => Err("discovery: cluster is full".to_owned()),

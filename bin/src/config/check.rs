@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{AutoCompaction, Discovery, Host, Registry, SrvDiscovery, support};
+use super::{AutoCompaction, Discovery, Endpoint, Host, Registry, Security, SrvDiscovery, support};
 use crate::duration::GoDuration;
 use crate::flags::{Given, Note, gate_enabled};
 use crate::logging::{self, Format, Level, Output};
@@ -175,6 +175,9 @@ fn check_discovery(given: &Given) -> Result<(), String> {
     if is_given(&"discovery-token") != is_given(&"discovery-endpoints") {
         return Err("both --discovery-token and --discovery-endpoints must be set".to_owned());
     }
+    if is_given(&"discovery-cert") != is_given(&"discovery-key") {
+        return Err("both --discovery-cert and --discovery-key must be set".to_owned());
+    }
     match given.list("discovery-endpoints").iter().any(|endpoint| endpoint.trim().is_empty()) {
         true => Err("--discovery-endpoints must not contain empty endpoints".to_owned()),
         false => Ok(()),
@@ -330,9 +333,24 @@ pub(super) fn discovery(given: &Given) -> Option<Discovery> {
         (None, Some((name, password))) => (name.to_owned(), password.to_owned()),
         (password, _) => (user, password.unwrap_or_default()),
     });
+    let security = Security {
+        client_cert_file: text("discovery-cert").unwrap_or_default(),
+        client_key_file: text("discovery-key").unwrap_or_default(),
+        trusted_ca_file: text("discovery-cacert").unwrap_or_default(),
+        skip_server_verification: given.bool("discovery-insecure-skip-tls-verify"),
+        ..Security::default()
+    };
+    // As in etcd's client: the scheme decides, and where there is none, any flag that speaks of TLS.
+    let wants_tls = security != Security::default() || !given.bool("discovery-insecure-transport");
+    let endpoint = |text: &String| match text.split_once("://") {
+        Some(("http", address)) => Endpoint { address: address.to_owned(), is_secure: false },
+        Some(("https", address)) => Endpoint { address: address.to_owned(), is_secure: true },
+        _ => Endpoint { address: text.clone(), is_secure: wants_tls },
+    };
     Some(Discovery::Registry(Registry {
         token,
-        endpoints: given.names("discovery-endpoints"),
+        endpoints: given.names("discovery-endpoints").iter().map(endpoint).collect(),
+        security: Box::new(security),
         timeout: given.span("discovery-request-timeout").to_std(),
         user,
     }))

@@ -35,6 +35,8 @@ pub struct Security {
     pub allowed: Allowed,
     /// Whether the other side's address may differ from what its certificate says. Clients' always may.
     pub skip_client_san_verification: bool,
+    /// Whether diallers take any certificate.
+    pub skip_server_verification: bool,
     /// To be made at the start, if no other certificate is given.
     pub own: Option<OwnCertificate>,
 }
@@ -107,7 +109,7 @@ fn of_peers(given: &Given, data_dir: &str, notes: &mut Vec<Note>) -> Result<Secu
         allowed: allowed(given, "peer-cert-allowed-cn", "peer-cert-allowed-hostname")?,
         skip_client_san_verification: given
             .bool(super::support::current(given, "peer-skip-client-san-verification")),
-        own: None,
+        ..Security::default()
     };
     if given.bool("peer-auto-tls") {
         make_own(&mut security, given, "peer", data_dir, &urls, notes)?;
@@ -145,7 +147,7 @@ fn of_clients(given: &Given, data_dir: &str, notes: &mut Vec<Note>) -> Result<Se
         client_cert_auth: given.bool("client-cert-auth"),
         allowed: allowed(given, "kontiki-client-cert-allowed-cn", "client-cert-allowed-hostname")?,
         skip_client_san_verification: true,
-        own: None,
+        ..Security::default()
     };
     if given.bool("auto-tls") {
         make_own(&mut security, given, "client", data_dir, &urls, notes)?;

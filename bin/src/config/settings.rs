@@ -164,12 +164,23 @@ pub struct SrvDiscovery {
 pub struct Registry {
     /// The cluster's name there.
     pub token: String,
-    /// Where it is: `host:port`, with or without `http://`.
-    pub endpoints: Vec<String>,
+    /// Where it is.
+    pub endpoints: Vec<Endpoint>,
+    /// For those that are secure.
+    pub security: Box<Security>,
     /// How long a call may take.
     pub timeout: Duration,
     /// Name and password.
     pub user: Option<(String, String)>,
+}
+
+/// One way to a [`Registry`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    /// `host:port`.
+    pub address: String,
+    /// Whether TLS is spoken.
+    pub is_secure: bool,
 }
 
 /// gRPC keepalive of client connections.

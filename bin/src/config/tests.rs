@@ -75,6 +75,7 @@ fn verification_speaks_as_etcd() {
              \"discovery-endpoints\" or \"discovery-srv\"",
         ),
         ("--discovery-token=a", "both --discovery-token and --discovery-endpoints must be set"),
+        ("--discovery-cert=c", "both --discovery-cert and --discovery-key must be set"),
         (
             "--discovery-fallback=proxy",
             "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
@@ -172,12 +173,8 @@ fn the_start_fails_as_etcds() {
 
 #[test]
 fn less_safety_than_asked_for_is_refused() {
-    for (line, flag) in [
-        ("--auth-token=none", "--auth-token=none"),
-        ("--discovery=http://a", "--discovery"),
-        ("--discovery-token=a --discovery-endpoints=b --discovery-cert=c", "--discovery-cert"),
-        ("--discovery-insecure-transport=false", "--discovery-insecure-transport"),
-    ] {
+    for (line, flag) in [("--auth-token=none", "--auth-token=none"), ("--discovery=http://a", "--discovery")]
+    {
         let error = failure(line).error().to_owned();
         assert!(error.starts_with(&format!("{flag} is not supported: ")), "{line}: {error}");
     }
@@ -192,18 +189,29 @@ fn members_can_be_discovered() {
     assert_eq!(config("--discovery-srv=a.b").discovery, srv(None));
     assert_eq!(config("--discovery-srv=a.b --discovery-srv-name=c").discovery, srv(Some("c")));
     let registry = |line: &str| {
-        let line = format!("--discovery-token=t --discovery-endpoints=http://a:1,b:2 {line}");
+        let line = format!("--discovery-token=t --discovery-endpoints=http://a:1,b:2,https://c:3 {line}");
         match config(&line).discovery {
             Some(Discovery::Registry(registry)) => registry,
             other => panic!("{other:?}"),
         }
     };
     let found = registry("");
-    assert_eq!((found.token.as_str(), found.endpoints.join(" ")), ("t", "b:2 http://a:1".into()));
+    let addresses = found.endpoints.iter().map(|endpoint| endpoint.address.as_str());
+    assert_eq!((found.token.as_str(), addresses.collect()), ("t", vec!["b:2", "a:1", "c:3"]));
     assert_eq!((found.timeout, found.user), (Duration::from_secs(5), None));
     let user = Some(("root".to_owned(), "x:y".to_owned()));
     assert_eq!(registry("--discovery-user=root:x:y").user, user);
     assert_eq!(registry("--discovery-user=root --discovery-password=x:y").user, user);
+    for (line, without_scheme) in [
+        ("", false),
+        ("--discovery-cacert=a", true),
+        ("--discovery-cert=c --discovery-key=k", true),
+        ("--discovery-insecure-transport=false", true),
+        ("--discovery-insecure-skip-tls-verify", true),
+    ] {
+        let secure: Vec<bool> = registry(line).endpoints.iter().map(|endpoint| endpoint.is_secure).collect();
+        assert_eq!(secure, [without_scheme, false, true], "{line}");
+    }
 }
 
 #[test]

@@ -86,7 +86,6 @@ const fn historic(name: &'static str) -> Flag {
 const NO_BBOLT: Support = Inert("there is no bbolt backend here; batches follow the disk");
 const NO_V2_DISCOVERY: Support =
     Refused("etcd 3.7 has no v2 discovery any more; use --discovery-token and --discovery-endpoints");
-const NO_DISCOVERY_TLS: Support = Refused("a discovery service is reached without TLS only");
 const NO_DISCOVERY_DETAIL: Support = Inert("each call to a discovery service has a connection of its own");
 const NO_TRACING: Support = NotBuilt("no spans are exported");
 const MEMBER_SILENCE: Support = Inert("a member that is silent for two election timeouts is dialled again");
@@ -159,12 +158,12 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         row("discovery-request-timeout", Span, "5s", Works, "Discovery: timeout of a request."),
         row("discovery-keepalive-time", Span, "2s", NO_DISCOVERY_DETAIL, "Discovery: time between pings."),
         row("discovery-keepalive-timeout", Span, "6s", NO_DISCOVERY_DETAIL, "Discovery: timeout of a ping."),
-        row("discovery-insecure-transport", Bool, "true", NO_DISCOVERY_TLS, "Discovery: go without TLS."),
-        row("discovery-insecure-skip-tls-verify", Bool, "false", NO_DISCOVERY_DETAIL,
+        row("discovery-insecure-transport", Bool, "true", Works, "Discovery: go without TLS."),
+        row("discovery-insecure-skip-tls-verify", Bool, "false", Works,
             "Discovery: take any server certificate."),
-        row("discovery-cert", Text, "", NO_DISCOVERY_TLS, "Discovery: client certificate."),
-        row("discovery-key", Text, "", NO_DISCOVERY_TLS, "Discovery: key of the client certificate."),
-        row("discovery-cacert", Text, "", NO_DISCOVERY_TLS, "Discovery: CA of the server certificate."),
+        row("discovery-cert", Text, "", Works, "Discovery: client certificate."),
+        row("discovery-key", Text, "", Works, "Discovery: key of the client certificate."),
+        row("discovery-cacert", Text, "", Works, "Discovery: CA of the server certificate."),
         row("discovery-user", Text, "", Works, "Discovery: NAME[:PASSWORD]."),
         row("discovery-password", Text, "", Works, "Discovery: password."),
         row("discovery-fallback", OneOf(&["exit", "proxy"]), "exit", Works,

@@ -36,8 +36,6 @@ pub struct Ends {
 pub struct Files {
     security: Security,
     protocol: Protocol,
-    /// The certificate was made here, so nobody can vouch for it.
-    is_own: bool,
     seen: Vec<State>,
     /// Looks since the files last could be used.
     failures: u32,
@@ -54,15 +52,15 @@ impl Files {
     /// file.
     pub fn open(security: &Security, protocol: &Protocol, log: &Logger) -> Result<(Files, Ends), String> {
         let mut security = security.clone();
-        let own = security.own.take();
-        let is_own = own.is_some();
-        if let Some(own) = own {
+        if let Some(own) = security.own.take() {
+            // The others have made theirs too, and nobody vouches for them.
+            security.skip_server_verification = true;
             let (certificate, key) = own::make(&own, log)?;
             security.client_cert_file.clone_from(&certificate);
             security.client_key_file.clone_from(&key);
             (security.cert_file, security.key_file) = (certificate, key);
         }
-        let mut files = Files { security, protocol: protocol.clone(), is_own, seen: Vec::new(), failures: 0 };
+        let mut files = Files { security, protocol: protocol.clone(), seen: Vec::new(), failures: 0 };
         files.seen = files.states();
         let ends = files.read()?;
         Ok((files, ends))
@@ -123,7 +121,7 @@ impl Files {
             None => None,
         };
         let trust = match authorities {
-            _ if self.is_own => Trust::Anyone,
+            _ if self.security.skip_server_verification => Trust::Anyone,
             Some(authorities) => Trust::Authorities(authorities),
             // Most who serve dial nobody, and images of containers often hold no authorities.
             None => of_the_system().map_or(Trust::Nobody, Trust::Authorities),

@@ -66,6 +66,11 @@ impl Client {
         self.connect_for(host, vec![b"h2".to_vec()])
     }
 
+    /// For libraries that make connections themselves.
+    pub fn config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.0)
+    }
+
     fn connect_for(&self, host: &str, protocols: Vec<Vec<u8>>) -> Result<ClientConnection, String> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| format!("{host:?} is no host"))?;
         ClientConnection::new_with_alpn(Arc::clone(&self.0), name, protocols)
