@@ -142,11 +142,16 @@ impl Cluster {
 
     /// Starts a member's process on what it has and does not wait for it.
     pub fn launch(&mut self, at: usize) -> io::Result<()> {
+        self.launch_by(at, &[])
+    }
+
+    /// The same by way of a program and its arguments that becomes the member.
+    pub fn launch_by(&mut self, at: usize, by: &[String]) -> io::Result<()> {
         let member = &mut self.members[at];
         if let Some(before) = member.process.take() {
             member.said.extend(before.lines());
         }
-        let launcher = self.network.launcher(&member.place);
+        let launcher = [&self.network.launcher(&member.place), by].concat();
         let binary = Binary { launcher, ..self.binary.clone() };
         let flags = member.flags().into_iter().chain(binary.flags.iter().cloned());
         member.process = Some(binary.spawn(flags)?);
@@ -262,7 +267,7 @@ impl Cluster {
 
     /// Asks the leader for a change of members until it is made: a cluster refuses while it is not sure of its own
     /// health, which etcd is five seconds after any member was away.
-    fn change<R>(&self, what: &str, mut ask: impl FnMut(&mut Client) -> Option<R>) -> io::Result<R> {
+    pub fn change<R>(&self, what: &str, mut ask: impl FnMut(&mut Client) -> Option<R>) -> io::Result<R> {
         let mut made = None;
         self.wait(what, || {
             let through = self.leader().and_then(|at| Client::open(self.members[at].place.client).ok());
@@ -299,11 +304,17 @@ impl Cluster {
 
     /// Adds a member, at the place of a removed one or at a new one, starts it with nothing, and waits until it serves.
     pub fn add(&mut self, place_of: Option<Member>) -> Result<(), StartError> {
+        let at = self.admit(place_of, false)?;
+        self.wait_ready(at)
+    }
+
+    /// The same for a voter or a learner, without the wait. Where it is among the members.
+    pub fn admit(&mut self, place_of: Option<Member>, is_learner: bool) -> io::Result<usize> {
         let mut member = place_of.map_or_else(|| self.new_member(), Ok)?;
         let url = member.peer_url();
         self.change("a member was not added", |client| {
             if !list(client, true)?.iter().any(|member| member.peer_ur_ls.contains(&url)) {
-                let request = pb::MemberAddRequest { peer_ur_ls: vec![url.clone()], ..Default::default() };
+                let request = pb::MemberAddRequest { peer_ur_ls: vec![url.clone()], is_learner };
                 let _: pb::MemberAddResponse =
                     client.call("/etcdserverpb.Cluster/MemberAdd", &request).ok()?.ok()?;
             }
@@ -322,7 +333,21 @@ impl Cluster {
         let (at, initial) = (self.members.len() - 1, self.initial_cluster());
         self.members[at].initial.0 = initial;
         self.launch(at)?;
-        self.wait_ready(at)
+        Ok(at)
+    }
+
+    /// Makes a learner a voter, as soon as it is far enough.
+    pub fn promote(&self, at: usize) -> io::Result<()> {
+        let url = self.members[at].peer_url();
+        self.change("a learner was not promoted", |client| {
+            let member = list(client, true)?.into_iter().find(|member| member.peer_ur_ls.contains(&url))?;
+            if member.is_learner {
+                let request = pb::MemberPromoteRequest { id: member.id };
+                let _: pb::MemberPromoteResponse =
+                    client.call("/etcdserverpb.Cluster/MemberPromote", &request).ok()?.ok()?;
+            }
+            Some(())
+        })
     }
 }
 

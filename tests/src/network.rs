@@ -11,7 +11,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::relay;
+use crate::relay::{self, Tape};
 use crate::scratch::free_ports;
 
 /// Clients are this host of the bridge's network; member N is host N + 1.
@@ -44,6 +44,8 @@ pub enum Network {
     Loopback,
     /// The same, but what members say to each other arrives so much later.
     Apart(Duration),
+    /// The same, but what they say is kept.
+    Overheard(Tape),
 }
 
 /// Where a member listens.
@@ -54,7 +56,7 @@ pub struct Place {
     pub client: SocketAddr,
     /// Where members do.
     pub peer: SocketAddr,
-    /// Where it listens for them: behind `peer` if there is a distance.
+    /// Where it listens for them: behind `peer` if something is in between.
     pub listens: SocketAddr,
 }
 
@@ -78,11 +80,12 @@ impl Network {
     /// A new place; `number` is no other one's.
     pub fn place(&self, number: usize) -> io::Result<Place> {
         match self {
-            Network::Loopback | Network::Apart(_) => {
+            Network::Loopback | Network::Apart(_) | Network::Overheard(_) => {
                 let [client, listens] =
                     free_ports()?.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
                 let peer = match self {
-                    Network::Apart(one_way) => relay::open(listens, *one_way)?,
+                    Network::Apart(one_way) => relay::open(listens, *one_way, None)?,
+                    Network::Overheard(tape) => relay::open(listens, Duration::ZERO, Some(tape.clone()))?,
                     _ => listens,
                 };
                 Ok(Place { number, client, peer, listens })
@@ -105,7 +108,7 @@ impl Network {
     /// The words before a command line that is to run at `place`.
     pub fn launcher(&self, place: &Place) -> Vec<String> {
         match self {
-            Network::Loopback | Network::Apart(_) => Vec::new(),
+            Network::Loopback | Network::Apart(_) | Network::Overheard(_) => Vec::new(),
             Network::Bridge => vec!["nsenter".into(), format!("--net=/run/netns/{}", space(place.number))],
         }
     }
@@ -115,6 +118,11 @@ impl Network {
         let to = to.peer.ip().to_string();
         let entry = ["neighbour", "replace", &to, "lladdr", NOBODY, "dev", "eth0", "nud", "permanent"];
         run("ip", &[&["-n", &space(from.number)], &entry[..]].concat())
+    }
+
+    /// Ends the connections that `from` has made to `to`, if the kernel can.
+    pub fn reset(&self, from: &Place, to: &Place) -> io::Result<()> {
+        run("ss", &["--net", &space(from.number), "--kill", "--tcp", "dst", &to.peer.to_string()])
     }
 
     /// Undoes [`Network::cut`].

@@ -25,6 +25,12 @@ pub mod distance;
 /// Members that start for the first time.
 pub mod founding;
 
+/// Strangers at the peer port.
+pub mod strangers;
+
+/// Hosts that give too little.
+pub mod starved;
+
 /// Copies of the data directory taken under load.
 pub mod copies;
 
@@ -86,8 +92,11 @@ pub mod tls;
 pub mod flags;
 
 use std::fmt;
+use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
+
+use crate::client::Reply;
 
 /// What a check says: it passed with these numbers, or what is wrong.
 pub type Verdict = Result<String, Failure>;
@@ -119,6 +128,23 @@ impl fmt::Display for Failure {
 /// The server did something wrong unless `fact` holds.
 fn ensure(fact: bool, text: impl FnOnce() -> String) -> Result<(), Failure> {
     if fact { Ok(()) } else { Err(Failure::Wrong(text())) }
+}
+
+/// The answer to a call that must not fail.
+fn answered<R>(reply: Reply<R>) -> Result<R, Failure> {
+    reply?.map_err(|status| Failure::Wrong(format!("{status:?}")))
+}
+
+/// Waits until `holds`, at most `limit`; how long that took.
+fn wait_until(limit: Duration, mut holds: impl FnMut() -> bool) -> Option<Duration> {
+    let begun = Instant::now();
+    while begun.elapsed() < limit {
+        if holds() {
+            return Some(begun.elapsed());
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    None
 }
 
 /// The clock of the server's recordings.

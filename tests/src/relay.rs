@@ -1,33 +1,57 @@
 //! Distance: a port that leads to another one, where all that is said arrives later. Nothing is lost, and the order stays, as in
-//! one long cable.
+//! one long cable. What callers say can be kept, to be said again.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::num::NonZeroU64;
 use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+/// All that callers have said. A clone is the same tape.
+#[derive(Clone, Debug, Default)]
+pub struct Tape(Arc<Mutex<Vec<Track>>>);
+
+/// Whom one connection called, and what it said.
+pub type Track = (SocketAddr, Vec<u8>);
+
+impl Tape {
+    /// All connections so far.
+    pub fn tracks(&self) -> Vec<Track> {
+        self.0.lock().expect("nobody panics with it").clone()
+    }
+
+    /// Begins a track, and gives what adds to it.
+    fn record(&self, to: SocketAddr) -> impl Fn(&[u8]) + use<> {
+        let mut tracks = self.0.lock().expect("nobody panics with it");
+        let (tape, at) = (self.clone(), tracks.len());
+        tracks.push((to, Vec::new()));
+        move |said| tape.0.lock().expect("nobody panics with it")[at].1.extend_from_slice(said)
+    }
+}
+
 /// Takes connections at a port of 127.0.0.1 until the process ends, and carries them to `to`; each byte is `one_way` longer on
 /// its way, in both directions.
-pub fn open(to: SocketAddr, one_way: Duration) -> io::Result<SocketAddr> {
+pub fn open(to: SocketAddr, one_way: Duration, tape: Option<Tape>) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let address = listener.local_addr()?;
     thread::spawn(move || {
         for near in listener.incoming().flatten() {
             // Who is not there is seen by the caller: its connection ends.
-            let _ = join(near, to, one_way);
+            let _ = join(near, to, one_way, tape.as_ref());
         }
     });
     Ok(address)
 }
 
-fn join(near: TcpStream, to: SocketAddr, one_way: Duration) -> io::Result<()> {
+fn join(near: TcpStream, to: SocketAddr, one_way: Duration, tape: Option<&Tape>) -> io::Result<()> {
     let far = TcpStream::connect(to)?;
-    for (from, to) in [(near.try_clone()?, far.try_clone()?), (far, near)] {
+    let record = tape.map(|tape| tape.record(to));
+    for (from, to, record) in [(near.try_clone()?, far.try_clone()?, record), (far, near, None)] {
         to.set_nodelay(true)?;
         let (sent, arriving) = mpsc::channel();
-        thread::spawn(move || hear(from, &sent, one_way));
+        thread::spawn(move || hear(from, &sent, one_way, record));
         thread::spawn(move || say(to, &arriving));
     }
     Ok(())
@@ -36,10 +60,11 @@ fn join(near: TcpStream, to: SocketAddr, one_way: Duration) -> io::Result<()> {
 /// What was said and when it arrives; nothing is the end.
 type Said = (Instant, Vec<u8>);
 
-fn hear(mut from: TcpStream, sent: &Sender<Said>, one_way: Duration) {
+fn hear(mut from: TcpStream, sent: &Sender<Said>, one_way: Duration, record: Option<impl Fn(&[u8])>) {
     let mut buffer = vec![0; 64 << 10];
     loop {
         let len = from.read(&mut buffer).unwrap_or(0);
+        record.iter().for_each(|record| record(&buffer[..len]));
         if sent.send((Instant::now() + one_way, buffer[..len].to_vec())).is_err() || len == 0 {
             return;
         }
@@ -66,7 +91,8 @@ mod tests {
     fn everything_arrives_later() {
         let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let one_way = Duration::from_millis(20);
-        let mut client = TcpStream::connect(open(server.local_addr().unwrap(), one_way).unwrap()).unwrap();
+        let (to, tape) = (server.local_addr().unwrap(), Tape::default());
+        let mut client = TcpStream::connect(open(to, one_way, Some(tape.clone())).unwrap()).unwrap();
         let begun = Instant::now();
         client.write_all(b"ab").unwrap();
         let (mut there, _) = server.accept().unwrap();
@@ -77,6 +103,7 @@ mod tests {
         let mut answer = Vec::new();
         client.read_to_end(&mut answer).unwrap();
         assert_eq!(answer, b"ab");
+        assert_eq!(tape.tracks(), [(to, answer)]);
         assert!(begun.elapsed() >= 2 * one_way, "{:?}", begun.elapsed());
     }
 }

@@ -24,8 +24,19 @@ const ROUGH: &str = "0..60";
 const DRIVERS: [&str; 2] = ["io_uring", "portable"];
 
 /// What depends on how disks and sockets are driven.
-const EACH_DRIVER: [&str; 9] =
-    ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "watch", "race", "tls"];
+const EACH_DRIVER: [&str; 11] = [
+    "strangers",
+    "starved",
+    "ports",
+    "kubernetes",
+    "hostile",
+    "kill9",
+    "copies",
+    "power",
+    "watch",
+    "race",
+    "tls",
+];
 
 /// What does not, and takes longer.
 const ONE_DRIVER: [&str; 11] = [
@@ -43,7 +54,7 @@ const MISTAKES: &str = "AckBeforeSync,ForgetCompaction,SplitRevoke,SplitRevision
 const SEEDED: &str = "kontiki-sim/seeded-bugs";
 
 /// What happens to three processes: what operators do every week, and what a machine does in the end.
-const FAULTS: &str = "leader killed,rolling restart,member replaced";
+const FAULTS: &str = "leader killed,rolling restart,member replaced,disk failing";
 
 /// Runs all steps up to the first that fails.
 pub fn run(args: &[String]) -> bool {

@@ -7,12 +7,15 @@ use std::time::{Duration, Instant};
 use kontiki_tests::network::{self, Network};
 use kontiki_tests::process::{
     Failure, cgroup, cluster, copies, distance, flags, floods, founding, h2spec, hostile, kill9, kubernetes,
-    leases, lists, memory, ports, power, race, reclaim, refused, snapshot, soak, stall, start, tls, watch,
+    leases, lists, memory, ports, power, race, reclaim, refused, snapshot, soak, stall, start, starved,
+    strangers, tls, watch,
 };
 use kontiki_tests::server::Binary;
 
 /// What there is to check.
-const CHECKS: [&str; 25] = [
+const CHECKS: [&str; 27] = [
+    "strangers",
+    "starved",
     "distance",
     "founding",
     "cluster",
@@ -43,16 +46,16 @@ const CHECKS: [&str; 25] = [
 const USAGE: &str = "\
 usage: process CHECK [options], where CHECK is one of
     founding cluster distance kill9 copies power stall watch leases snapshot reclaim lists cgroup start health race flags hostile h2spec
-    floods refused ports tls kubernetes soak
+    floods strangers starved refused ports tls kubernetes soak
   --subject PATH   the server; default: $KONTIKI_BIN or the newest of target/{release,debug}/kontiki
   --cores N        the server's cores for clients, that of the log included; default: its own choice
   --driver NAME    the server's driver, io_uring or portable; default: its own choice, and both for health
   --count N        kills (5), copies (3), images of disks (40), transactions (30000), MiB of a snapshot (20), keys to
-                   reclaim (200000), or leases (10000)
+                   reclaim (200000), leases (10000), strangers (200), or MiB beside a crowd (20)
   --images N       the same for power
   --full           200 kills, 100 copies, 200 images, 1000000 transactions, 10000 watchers, 30 s of each flood, 1024 MiB,
                    2000000 keys, lists of 300000 objects, 4 GiB of values, 100000 leases,
-                   1000 connections under TLS
+                   1000 connections under TLS, 2000 strangers, 3072 MiB beside a crowd
   --minutes N      how long faults go on happening to a cluster (0, each kind once; 30 with --full), or a soak (120)
   --only TEXT,...  only faults whose name contains one of these
   --rate N         requests a second of a soak (500)
@@ -68,6 +71,8 @@ const TRANSACTIONS: [u64; 2] = [30_000, 1_000_000];
 const SNAPSHOT_MIB: [u64; 2] = [20, 1024];
 const KEYS: [u64; 2] = [200_000, 2_000_000];
 const LEASES: [u64; 2] = [10_000, 100_000];
+const STRANGERS: [u64; 2] = [200, 2000];
+const CROWDED_MIB: [u64; 2] = [20, 3072];
 
 const MINUTES: [u64; 2] = [0, 30];
 
@@ -155,6 +160,8 @@ fn main() -> ExitCode {
             distance::run(&subject, if options.full { distance::Size::LONG } else { distance::Size::SHORT })
         }
         "founding" => founding::run(&subject),
+        "strangers" => strangers::run(&subject, count(STRANGERS), seed),
+        "starved" => starved::run(&subject, count(CROWDED_MIB)),
         "kill9" => kill9::run(&subject, count(KILLS), seed),
         "copies" => copies::run(&subject, count(COPIES), seed),
         "power" => power::run(&subject, count(IMAGES), seed),

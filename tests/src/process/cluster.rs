@@ -7,8 +7,11 @@
 /// What happens to members.
 mod faults;
 
-// A disk that can be full, or slow.
+// A disk that can be full, slow, or broken.
 pub mod disk;
+
+// Clocks that are wrong.
+mod clocks;
 
 /// Clients, and what they were told.
 mod load;
@@ -36,8 +39,9 @@ use crate::random::Random;
 use crate::scratch::Scratch;
 use crate::server::Binary;
 
+use clocks::Clocks;
 use disk::Disk;
-use faults::{BULK, FAULTS, Fault, OWNER};
+use faults::{BULK, FAULTS, Fault, Means, OWNER};
 use judge::{Judged, Past};
 use load::{Account, Call, Load};
 use search::Search;
@@ -93,7 +97,7 @@ pub fn run(binary: &Binary, network: Network, only: Option<&str>, size: Size) ->
 /// Fields are dropped in order: processes end before their disk goes.
 struct Check {
     cluster: Cluster,
-    disk: Option<Disk>,
+    means: Means,
     past: Past,
     search: Option<Search>,
     /// Rounds that porcupine did not get done with.
@@ -124,7 +128,7 @@ impl Check {
         }
         Ok(Check {
             cluster,
-            disk,
+            means: Means { disk, clocks: Clocks::find(scratch.path()) },
             past: Past::default(),
             search,
             undecided: 0,
@@ -143,7 +147,7 @@ impl Check {
         let (faults, left_out): (Vec<Fault>, Vec<Fault>) =
             FAULTS.iter().filter(chosen).partition(|fault| self.can(**fault));
         for fault in left_out {
-            println!("cluster: left out, for want of rights or kernel: {}", fault.name());
+            println!("cluster: left out, for want of rights, kernel or libfaketime: {}", fault.name());
         }
         ensure(!faults.is_empty(), || format!("no fault is called {only:?}"))?;
         let mut random = Random::new(size.seed);
@@ -185,9 +189,10 @@ impl Check {
     }
 
     fn can(&self, fault: Fault) -> bool {
-        let slow = || self.disk.as_ref().is_some_and(Disk::can_slow);
+        let slow = || self.means.disk.as_ref().is_some_and(Disk::can_slow);
         !(fault.cuts() && !self.cluster.network().can_cut()
-            || fault.needs_disk() && self.disk.is_none()
+            || fault.needs_disk() && self.means.disk.is_none()
+            || fault == Fault::WrongClocks && self.means.clocks.is_none()
             || fault == Fault::SlowLeader && !slow())
     }
 
@@ -210,7 +215,7 @@ impl Check {
         }
         thread::sleep(BEFORE);
         let begun = monotonic_ns();
-        fault.happen(&mut self.cluster, self.disk.as_ref(), &load)?;
+        fault.happen(&mut self.cluster, &mut self.means, &load)?;
         self.cluster.wait_applied(0)?;
         thread::sleep(AFTER);
         let accounts = load.stop();

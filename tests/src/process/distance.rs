@@ -131,7 +131,7 @@ fn echo(mut stream: TcpStream, count: usize) -> Result<Times, Failure> {
 
 /// The way to a thread as far away as another member. It answers each message, when its `block` is durable if it has one.
 fn far_thread(block: Option<Block>) -> io::Result<TcpStream> {
-    let (near, mut far) = connect(|address| relay::open(address, ROUND_TRIP / 2))?;
+    let (near, mut far) = connect(|address| relay::open(address, ROUND_TRIP / 2, None))?;
     on_each(far.try_clone()?, move |message| {
         block.iter().try_for_each(Block::write)?;
         far.write_all(message)

@@ -6,9 +6,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::client::Client;
+use crate::differential::build::get;
 use crate::server::{Binary, STOP_MAX, Server, Site};
 
-use super::{Failure, Verdict, ensure};
+use super::{Failure, Verdict, answered, ensure};
 
 /// A command line that must not start a server.
 struct Refusal {
@@ -80,6 +81,7 @@ pub fn run(binary: &Binary, etcd: bool) -> Verdict {
         note("second server on the same data", same_data(binary));
         note("etcd's data directory", foreign(binary, "member/snap/db"));
         note("a directory of unknown files", foreign(binary, "precious.txt"));
+        note("data of an older and of a newer format", other_formats(binary));
     }
     if wrong.is_empty() { Ok(format!("{count} checks")) } else { Err(Failure::Wrong(wrong.join("\n"))) }
 }
@@ -173,4 +175,26 @@ fn foreign(binary: &Binary, file: &str) -> Result<(), Failure> {
     let kept = fs::read(&path).is_ok_and(|bytes| bytes == b"not ours");
     let entries = fs::read_dir(site.data_dir())?.count();
     ensure(kept && entries == 1, || format!("{file} kept: {kept}, entries in the directory: {entries}"))
+}
+
+/// What an older release wrote is served; what a newer one wrote is refused, and stays as it is for that one.
+fn other_formats(binary: &Binary) -> Result<(), Failure> {
+    let server = Server::start(binary, &[])?;
+    answered(Client::open(server.client())?.put(b"key", b"value"))?;
+    let (_, site) = server.terminate()?;
+    // `bin/src/datadir/identity.rs` has the layout. Format 1 ends behind the ids.
+    let path = site.data_dir().join("identity");
+    let ids = fs::read(&path)?[..32].to_vec();
+    let in_format = |format: u8| {
+        let mut bytes = ids.clone();
+        bytes[8] = format;
+        [&bytes[..], &crc32fast::hash(&bytes).to_le_bytes()].concat()
+    };
+    fs::write(&path, in_format(99))?;
+    second(binary, &site.flags(), "format 99, of a newer release")?;
+    ensure(fs::read(&path)? == in_format(99), || "what was refused was changed".to_owned())?;
+    fs::write(&path, in_format(1))?;
+    let server = Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?;
+    let found = answered(Client::open(server.client())?.range(&get("key")))?;
+    ensure(found.kvs.len() == 1, || format!("the key is gone: {found:?}"))
 }

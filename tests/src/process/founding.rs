@@ -4,12 +4,13 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use crate::certificates::{Authority, Files};
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::differential::build::get;
 use crate::network::Network;
 use crate::proto::etcdserverpb as pb;
-use crate::scratch::Scratch;
+use crate::scratch::{Scratch, free_ports};
 use crate::server::{Binary, READY, START_MAX, Server, Site};
 
 use super::{Failure, Verdict, ensure};
@@ -24,6 +25,7 @@ const FIRST_STARTS: usize = 10;
 pub fn run(binary: &Binary) -> Verdict {
     the_first_client_finds_the_members_urls(binary)?;
     at_a_registry(binary)?;
+    by_unix_sockets(binary)?;
     again_and_alone(binary)?;
     let strangers = match Binary::etcd() {
         Ok(etcd) => {
@@ -33,8 +35,8 @@ pub fn run(binary: &Binary) -> Verdict {
         Err(_) => "etcd is not built and took no part",
     };
     Ok(format!(
-        "two members met at a registry and a third found it full; who lost its data could not found again; one of three \
-         went on alone; {strangers}"
+        "two members met at a registry and a third found it full; two spoke by unix sockets; who lost its data could not \
+         found again; one of three went on alone; {strangers}"
     ))
 }
 
@@ -78,19 +80,66 @@ fn the_first_client_finds_the_members_urls(binary: &Binary) -> Result<(), Failur
     Ok(())
 }
 
-/// Members that know nobody meet at an etcd, which is one of ours here.
+/// Members that know nobody meet at an etcd, which is one of ours here. One of them comes by TLS, with a certificate; who
+/// trusts another authority does not get in.
 fn at_a_registry(binary: &Binary) -> Result<(), Failure> {
-    let registry = Server::start(binary, &[])?;
+    let (mut site, [port], authority) = (Site::new("registry")?, free_ports()?, Authority::new("ours"));
+    let dir = site.scratch().path().to_owned();
+    let Files { certificate, key } = authority.issue("both", &["127.0.0.1"]).write(&dir, "both")?;
+    let [ours, others] = ["ours.crt", "others.crt"].map(|name| dir.join(name));
+    std::fs::write(&ours, authority.pem())?;
+    std::fs::write(&others, Authority::new("others").pem())?;
+    let [certificate, key, ours, others] = [&certificate, &key, &ours, &others].map(|path| path.display());
+    let flags: [&str; 4] = [
+        &format!("--listen-client-urls=http://{},https://127.0.0.1:{port}", site.client()),
+        &format!("--cert-file={certificate}"),
+        &format!("--key-file={key}"),
+        &format!("--trusted-ca-file={ours}"),
+    ];
+    let registry = Server::start_at(binary, site, &flags).map_err(|(error, _)| error)?;
     put(registry.client(), "/_etcd/registry/raft-of-two/_config/size", "2")?;
-    let endpoints = format!("--discovery-endpoints=http://{}", registry.client());
-    let discovery = [endpoints.as_str(), "--discovery-token=raft-of-two"];
-    let members = [launch(binary, "a", &discovery)?, launch(binary, "b", &discovery)?];
-    for member in &members {
+
+    let token = "--discovery-token=raft-of-two";
+    let plain = [token, &format!("--discovery-endpoints=http://{}", registry.client())];
+    let securely = |name, trusted| {
+        let flags = [
+            token,
+            &format!("--discovery-endpoints=127.0.0.1:{port}"),
+            &format!("--discovery-cert={certificate}"),
+            &format!("--discovery-key={key}"),
+            &format!("--discovery-cacert={trusted}"),
+        ];
+        launch(binary, name, &flags)
+    };
+    let wary = securely("wary", others)?;
+    ensure(wary.wait_for_line("certificate", START_MAX), || format!("it trusts anybody: {:?}", wary.log()))?;
+    must_be_one_cluster(&[launch(binary, "a", &plain)?, securely("b", ours)?])?;
+    must_refuse(launch(binary, "c", &plain)?, "discovery: cluster is full")
+}
+
+/// Peer URLs may be names in the file system.
+fn by_unix_sockets(binary: &Binary) -> Result<(), Failure> {
+    let scratch = Scratch::new("sockets")?;
+    // What is advertised must look like a host and a port, as in etcd, and is a name in the working directory.
+    let launcher = ["env", "-C", &scratch.path().display().to_string()].map(str::to_owned).to_vec();
+    let binary = &Binary { launcher, path: binary.path.canonicalize()?, ..binary.clone() };
+    let member = |name, number| {
+        let flags = [
+            &format!("--listen-peer-urls=unix://localhost:{number}"),
+            &format!("--initial-advertise-peer-urls=unix://localhost:{number}"),
+            "--initial-cluster=a=unix://localhost:1,b=unix://localhost:2",
+        ];
+        launch(binary, name, &flags)
+    };
+    must_be_one_cluster(&[member("a", 1)?, member("b", 2)?])
+}
+
+fn must_be_one_cluster(members: &[Server; 2]) -> Result<(), Failure> {
+    for member in members {
         ensure(member.wait_for_line(READY, START_MAX), || format!("not ready: {:?}", member.log()))?;
     }
     put(members[0].client(), "written", "at a")?;
-    ensure(value_of(members[1].client(), "written")? == Some("at a".into()), || "b does not know it".into())?;
-    must_refuse(launch(binary, "c", &discovery)?, "discovery: cluster is full")
+    ensure(value_of(members[1].client(), "written")? == Some("at a".into()), || "b does not know it".into())
 }
 
 /// Who lost its data cannot found the cluster again; who lost the others can go on alone.

@@ -60,15 +60,22 @@ pub struct MemoryGroup {
 struct Files {
     limit: &'static str,
     swap_limit: &'static str,
+    usage: &'static str,
     peak: &'static str,
     kills: &'static str,
 }
 
-const V2: Files =
-    Files { limit: "memory.max", swap_limit: "memory.swap.max", peak: "memory.peak", kills: "memory.events" };
+const V2: Files = Files {
+    limit: "memory.max",
+    swap_limit: "memory.swap.max",
+    usage: "memory.current",
+    peak: "memory.peak",
+    kills: "memory.events",
+};
 const V1: Files = Files {
     limit: "memory.limit_in_bytes",
     swap_limit: "memory.memsw.limit_in_bytes",
+    usage: "memory.usage_in_bytes",
     peak: "memory.max_usage_in_bytes",
     kills: "memory.oom_control",
 };
@@ -99,6 +106,18 @@ impl MemoryGroup {
         let this = std::env::current_exe()?.display().to_string();
         let launcher = vec![this, LAUNCHER.to_owned(), self.dir.display().to_string()];
         Ok(Binary { launcher, ..binary.clone() })
+    }
+
+    /// From now on its processes get only `bytes` more than they have, whatever they were told at their start.
+    pub fn leave(&self, bytes: u64) -> io::Result<()> {
+        let usage = fs::read_to_string(self.dir.join(self.files.usage))?;
+        let limit = (usage.trim().parse::<u64>().map_err(io::Error::other)? + bytes).to_string();
+        fs::write(self.dir.join(self.files.limit), &limit)?;
+        if self.files.limit == V1.limit {
+            // It counts memory and swap together, where it counts swap.
+            let _ = fs::write(self.dir.join(V1.swap_limit), limit);
+        }
+        Ok(())
     }
 
     /// The most its processes had; none where the kernel does not say.

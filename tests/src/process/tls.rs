@@ -15,7 +15,6 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::Duration;
 
 use crate::certificates::{self, Authority, Files, Issued};
 use crate::client::Client;
@@ -25,12 +24,13 @@ use crate::server::{Binary, Server, Site};
 use crate::tunnel::Tunnel;
 use crate::wire::Request;
 
-use super::{Failure, Verdict, ensure};
+use super::{Failure, Verdict, ensure, wait_until};
 
 /// Runs all of it. `is_etcd` leaves out what etcd does not do.
 pub fn run(binary: &Binary, full: bool, is_etcd: bool) -> Verdict {
     let mut said = vec![serves(binary)?];
     said.push(refusals::run(binary)?);
+    said.push(refusals::of_members(binary)?);
     said.push(refusals::ghsa_3wh4_j44w_pg92(binary)?);
     said.push(own_certificate(binary)?);
     said.push(rotation::certificates(binary, if full { 1000 } else { 100 }, is_etcd)?);
@@ -195,16 +195,4 @@ fn own_certificate(binary: &Binary) -> Result<String, Failure> {
         site = left;
     }
     Ok("a certificate of its own".to_owned())
-}
-
-/// Waits until `holds`, at most `limit`; how long that took.
-fn wait_until(limit: Duration, mut holds: impl FnMut() -> bool) -> Option<Duration> {
-    let begun = std::time::Instant::now();
-    while begun.elapsed() < limit {
-        if holds() {
-            return Some(begun.elapsed());
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    None
 }

@@ -1,4 +1,4 @@
-//! A disk of one member's own: a file system in a file, which can be filled up, and whose writes can be made to wait.
+//! A disk of one member's own: a file system in a file, which can be filled up or fail, and whose writes can be made to wait.
 //!
 //! Waiting is the kernel's: a control group (version 1 or 2) may have so many writes a second on this device. On a shared
 //! one it would hold up the journal, and with it everybody else.
@@ -57,7 +57,7 @@ impl Disk {
         let number = fs::read_to_string(format!("/sys/block/{device}/dev"))?.trim().to_owned();
         for (root, file, unit) in GROUPS {
             let group = Path::new(root).join(format!("kontiki-disk-{}", std::process::id()));
-            if fs::create_dir(&group).is_err() {
+            if !group.exists() && fs::create_dir(&group).is_err() {
                 continue;
             }
             if group.join(file).exists() {
@@ -85,6 +85,22 @@ impl Disk {
     /// Gives the room back.
     pub fn free(&self) -> io::Result<()> {
         fs::remove_file(self.dir.join(FILLER))
+    }
+
+    /// From now on every write and every sync fails, as when ext4 has met an error of its disk.
+    pub fn fail(&self) -> io::Result<()> {
+        run("mount", &["-o", "remount,abort", &self.dir.display().to_string()])
+    }
+
+    /// Mounts it again, with what had reached the device. Nobody may have a file open there.
+    pub fn mend(&mut self) -> io::Result<()> {
+        let (image, at) =
+            (self.dir.with_extension("img").display().to_string(), self.dir.display().to_string());
+        run("umount", &[&at])?;
+        run("mount", &["-o", "loop", &image, &at])?;
+        // It may be another device now.
+        self.slow = self.group()?;
+        Ok(())
     }
 
     /// Whether writes can be made to wait.

@@ -5,14 +5,24 @@ use std::time::{Duration, Instant};
 
 use crate::client::Client;
 use crate::cluster::Cluster;
-use crate::process::Failure;
+use crate::process::{Failure, answered, ensure, wait_until};
+use crate::proto::etcdserverpb as pb;
 use crate::server::Process;
 
+use super::clocks::Clocks;
 use super::disk::Disk;
 use super::load::{Load, Manner};
 
 /// How long most faults last: more than two of etcd's election timeouts.
 const HOLD: Duration = Duration::from_millis(2_500);
+/// How long a virtual machine may stand still when it is moved.
+const LONG_HOLD: Duration = Duration::from_secs(30);
+/// How long a way that comes and goes is gone.
+const FLICKER: Duration = Duration::from_millis(60);
+/// A member whose disk fails has ended by then, and its writes in flight have.
+const ENDED_WITHIN: Duration = Duration::from_secs(10);
+/// Of a lease that outlasts wrong clocks, in seconds.
+const LEASE_TTL: i64 = 60;
 /// Writes a second that a slow disk does.
 const SLOW_WRITES: u32 = 6;
 /// What fills the logs of members whose disk is full, however much they had laid out before.
@@ -25,6 +35,15 @@ pub const BULK: &str = "bulk/";
 /// The member with a disk of its own.
 pub const OWNER: &str = "m0";
 
+/// What some faults need, if the host has it.
+#[derive(Debug)]
+pub struct Means {
+    /// The disk of [`OWNER`].
+    pub disk: Option<Disk>,
+    /// Wrong clocks.
+    pub clocks: Option<Clocks>,
+}
+
 /// One kind of trouble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -36,6 +55,12 @@ pub enum Fault {
     KillAll,
     /// SIGSTOP, later SIGCONT.
     PauseLeader,
+    /// The same, for longer than any request or connection waits.
+    FreezeLeader,
+    /// The leader's date jumps by hours; the clocks of the others go a tenth fast and a tenth slow.
+    WrongClocks,
+    /// One way after the other loses packets for a moment, and connections between members are reset.
+    Flicker,
     /// The leader and the others do not reach each other; clients reach all.
     CutLeader,
     /// What the leader sends to members is lost.
@@ -50,16 +75,20 @@ pub enum Fault {
     Replace,
     /// Two members come, then two of the old ones go, the leader with them if it is one.
     Exchange,
+    /// A learner comes and is promoted, with a leader killed before and after; then another member goes.
+    Promote,
     /// No room on a member's disk; room again, and a new process if the old one ended.
     FullDisk,
     /// The same with the leader's.
     FullLeader,
     /// The leader's disk does a few writes a second.
     SlowLeader,
+    /// The leader's disk fails every write and sync. It must end, and comes back when the disk does.
+    FailingLeader,
 }
 
 /// All of them, in the order of the short run.
-pub const FAULTS: [Fault; 14] = [
+pub const FAULTS: [Fault; 19] = [
     Fault::KillLeader,
     Fault::CutFollowers,
     Fault::PauseLeader,
@@ -71,9 +100,14 @@ pub const FAULTS: [Fault; 14] = [
     Fault::CutLeader,
     Fault::FullDisk,
     Fault::FullLeader,
+    Fault::FailingLeader,
+    Fault::Flicker,
+    Fault::WrongClocks,
     Fault::Replace,
     Fault::KillAll,
     Fault::Exchange,
+    Fault::Promote,
+    Fault::FreezeLeader,
 ];
 
 impl Fault {
@@ -84,6 +118,11 @@ impl Fault {
             Fault::KillFollower => "follower killed",
             Fault::KillAll => "all killed",
             Fault::PauseLeader => "leader stopped and continued",
+            Fault::FreezeLeader => "leader frozen for 30 s",
+            Fault::WrongClocks => "clocks wrong",
+            Fault::Flicker => "packets and connections lost",
+            Fault::Promote => "learner promoted amid kills",
+            Fault::FailingLeader => "leader's disk failing",
             Fault::CutLeader => "leader cut off",
             Fault::MuteLeader => "leader not heard",
             Fault::DeafLeader => "leader hears nobody",
@@ -99,12 +138,15 @@ impl Fault {
 
     /// Whether it needs ways that can be cut.
     pub fn cuts(self) -> bool {
-        matches!(self, Fault::CutLeader | Fault::MuteLeader | Fault::DeafLeader | Fault::CutFollowers)
+        matches!(
+            self,
+            Fault::CutLeader | Fault::MuteLeader | Fault::DeafLeader | Fault::CutFollowers | Fault::Flicker
+        )
     }
 
     /// Whether it needs a disk of a member's own.
     pub fn needs_disk(self) -> bool {
-        matches!(self, Fault::FullDisk | Fault::FullLeader | Fault::SlowLeader)
+        matches!(self, Fault::FullDisk | Fault::FullLeader | Fault::SlowLeader | Fault::FailingLeader)
     }
 
     /// Whether users may not notice more than one failed try of a call: operators do this to a cluster all the time.
@@ -114,7 +156,7 @@ impl Fault {
 
     /// Whether it is left to long runs: changes of members wait until etcd has seen all for five seconds.
     pub fn is_long(self) -> bool {
-        self == Fault::Exchange
+        matches!(self, Fault::Exchange | Fault::Promote | Fault::FreezeLeader)
     }
 
     /// Who asks meanwhile, starting with the first member.
@@ -126,8 +168,9 @@ impl Fault {
         vec![Faithful, Faithful, Faithful, Nimble, Nimble, Nimble, Nimble, Nimble]
     }
 
-    /// Does it and undoes it. `disk` is the first member's.
-    pub fn happen(self, cluster: &mut Cluster, disk: Option<&Disk>, load: &Load) -> Result<(), Failure> {
+    /// Does it and undoes it.
+    pub fn happen(self, cluster: &mut Cluster, means: &mut Means, load: &Load) -> Result<(), Failure> {
+        let disk = means.disk.as_mut();
         match self {
             Fault::KillLeader | Fault::KillFollower => {
                 let leader = cluster.wait_leader()?;
@@ -142,20 +185,20 @@ impl Fault {
                 (0..count).try_for_each(|at| cluster.launch(at))?;
                 Ok((0..count).try_for_each(|at| cluster.wait_ready(at))?)
             }
-            Fault::PauseLeader => {
+            Fault::PauseLeader | Fault::FreezeLeader => {
                 let leader = cluster.wait_leader()?;
                 cluster.pause(leader, true)?;
-                thread::sleep(HOLD);
+                thread::sleep(if self == Fault::PauseLeader { HOLD } else { LONG_HOLD });
                 Ok(cluster.pause(leader, false)?)
             }
+            Fault::WrongClocks => set_clocks_wrong(cluster, means.clocks.as_ref().expect("asked before")),
+            Fault::Flicker => flicker(cluster),
             Fault::CutLeader | Fault::MuteLeader | Fault::DeafLeader | Fault::CutFollowers => {
                 self.cut(cluster)
             }
-            Fault::RollingRestart => (0..cluster.members().len()).try_for_each(|at| {
-                cluster.stop(at)?;
-                start(cluster, at)?;
-                Ok(cluster.wait_applied(0)?)
-            }),
+            Fault::RollingRestart => {
+                (0..cluster.members().len()).try_for_each(|at| restart(cluster, at, &[]))
+            }
             Fault::Replace => {
                 let leader = cluster.wait_leader()?;
                 let at = other(cluster, leader);
@@ -170,17 +213,19 @@ impl Fault {
                     cluster.add(None)?;
                     load.tell(cluster.clients());
                 }
-                for _ in 0..2 {
-                    let old = cluster.members().iter().position(|member| member.name != OWNER);
-                    let old = old.expect("there are five");
-                    // Nobody turns to a member of which it is known that it goes.
-                    let mut left = cluster.clients();
-                    left.remove(old);
-                    load.tell(left);
-                    cluster.remove(old)?;
-                }
-                Ok(())
+                (0..2).try_for_each(|_| remove_oldest(cluster, load))
             }
+            Fault::Promote => {
+                let learner = cluster.admit(None, true)?;
+                // It asks the others who the members are, and would end if nobody answered.
+                cluster.wait_ready(learner)?;
+                kill_and_start(cluster, learner)?;
+                kill_and_start(cluster, cluster.wait_leader()?)?;
+                cluster.promote(learner)?;
+                kill_and_start(cluster, cluster.wait_leader()?)?;
+                remove_oldest(cluster, load)
+            }
+            Fault::FailingLeader => fail_disk(cluster, disk.expect("asked before")),
             Fault::FullDisk | Fault::FullLeader => {
                 let disk = disk.expect("asked before");
                 let at = owner(cluster);
@@ -247,6 +292,87 @@ fn owner(cluster: &mut Cluster) -> usize {
 fn start(cluster: &mut Cluster, at: usize) -> Result<(), Failure> {
     cluster.launch(at)?;
     Ok(cluster.wait_ready(at)?)
+}
+
+fn kill_and_start(cluster: &mut Cluster, at: usize) -> Result<(), Failure> {
+    cluster.kill(at)?;
+    start(cluster, at)
+}
+
+/// SIGTERM, and a new start by way of `launcher`.
+fn restart(cluster: &mut Cluster, at: usize, launcher: &[String]) -> Result<(), Failure> {
+    cluster.stop(at)?;
+    cluster.launch_by(at, launcher)?;
+    cluster.wait_ready(at)?;
+    Ok(cluster.wait_applied(0)?)
+}
+
+/// Of those who have no disk of their own.
+fn remove_oldest(cluster: &mut Cluster, load: &Load) -> Result<(), Failure> {
+    let old = cluster.members().iter().position(|member| member.name != OWNER).expect("there are several");
+    // Nobody turns to a member of which it is known that it goes.
+    let mut left = cluster.clients();
+    left.remove(old);
+    load.tell(left);
+    Ok(cluster.remove(old).map(drop)?)
+}
+
+/// A lease must neither end by it nor get more time.
+fn set_clocks_wrong(cluster: &mut Cluster, clocks: &Clocks) -> Result<(), Failure> {
+    clocks.jump(0)?;
+    let launchers = [clocks.jumping(), clocks.drifting(1.1), clocks.drifting(0.9)];
+    launchers.iter().enumerate().try_for_each(|(at, launcher)| restart(cluster, at, launcher))?;
+    lead(cluster, 0)?;
+    let (mut client, begun) = (Client::open(cluster.clients()[0])?, Instant::now());
+    let grant = pb::LeaseGrantRequest { ttl: LEASE_TTL, id: 0 };
+    let lease: pb::LeaseGrantResponse = answered(client.call("/etcdserverpb.Lease/LeaseGrant", &grant))?;
+    for hours in [1, -1] {
+        clocks.jump(hours)?;
+        thread::sleep(HOLD / 2);
+        let ask = pb::LeaseTimeToLiveRequest { id: lease.id, keys: false };
+        let told: pb::LeaseTimeToLiveResponse =
+            answered(client.call("/etcdserverpb.Lease/LeaseTimeToLive", &ask))?;
+        // Seconds are rounded down, and a new leader would add an election timeout.
+        let due = LEASE_TTL - begun.elapsed().as_secs() as i64 - 1..=LEASE_TTL + 1;
+        ensure(due.contains(&told.ttl), || {
+            format!("{hours} hours off, a lease has {} s, not {due:?}", told.ttl)
+        })?;
+    }
+    (0..launchers.len()).try_for_each(|at| restart(cluster, at, &[]))
+}
+
+fn flicker(cluster: &mut Cluster) -> Result<(), Failure> {
+    let places: Vec<_> = cluster.members().iter().map(|member| member.place.clone()).collect();
+    let ways = places.iter().flat_map(|from| places.iter().map(move |to| (from, to)));
+    let ways = ways.filter(|(from, to)| from.peer != to.peer).cycle();
+    let (network, begun) = (cluster.network(), Instant::now());
+    // Five and the six ways have no common divisor.
+    for ((from, to), step) in ways.zip((0..5).cycle()).take_while(|_| begun.elapsed() < HOLD * 2) {
+        network.cut(from, to)?;
+        thread::sleep(FLICKER);
+        if step == 0 {
+            network.reset(from, to)?;
+        }
+        network.join(from, to)?;
+    }
+    Ok(())
+}
+
+fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<(), Failure> {
+    let at = owner(cluster);
+    lead(cluster, at)?;
+    disk.fail()?;
+    let process = cluster.members()[at].process().expect("it was started");
+    let code = process.wait(ENDED_WITHIN)?.and_then(|status| status.code());
+    let says_why = process.wait_for_line(r#""level":"fatal""#, ENDED_WITHIN);
+    ensure(code == Some(1) && says_why, || format!("it ended with {code:?}: {:?}", process.lines().last()))?;
+    let mut mended = Ok(());
+    wait_until(ENDED_WITHIN, || {
+        mended = disk.mend();
+        mended.is_ok()
+    });
+    mended?;
+    start(cluster, at)
 }
 
 /// Makes a member the leader.

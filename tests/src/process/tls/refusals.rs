@@ -10,7 +10,7 @@ use crate::secure::{Secure, connect_from};
 use crate::server::Binary;
 
 const SAID_MAX: Duration = Duration::from_secs(5);
-const REJECTED: &str = "rejected connection on client endpoint";
+const REJECTED: &str = "rejected connection on ";
 
 /// Certificates that are missing, strange, old, revoked or of the wrong name, and callers that speak no TLS.
 pub(super) fn run(binary: &Binary) -> Result<String, Failure> {
@@ -67,11 +67,57 @@ pub(super) fn run(binary: &Binary) -> Result<String, Failure> {
     })?;
     says(&rig, source, "tls: client requested unsupported application protocols")?;
 
+    for minor in [1, 2] {
+        let source = sources.next().expect("there are enough");
+        let mut old = connect_from(source, rig.secure)?;
+        old.write_all(&hello_of_old(minor))?;
+        says(&rig, source, "tls: client offered only unsupported versions")?;
+    }
+
     // The other way round: TLS to the plain port.
     let config = certificates::client(&rig.authority, None, &["h2"]);
     ensure(Secure::open(rig.server.client(), &config).is_err(), || "TLS on the plain port".to_owned())?;
     succeeds(rig.etcdctl(Some(&rig.client_files), &["put", "a", "b"])?)?;
-    Ok(format!("{} kinds of callers turned away", cases.len() + 3))
+    Ok(format!("{} kinds of callers turned away", cases.len() + 5))
+}
+
+/// The greeting of a client that speaks TLS 1.0 (1) or 1.1 (2), with one cipher suite and no extension (RFC 4346 §7.4.1.2).
+fn hello_of_old(minor: u8) -> Vec<u8> {
+    let (record, handshake) = ([22, 3, 1, 0, 45], [1, 0, 0, 41]);
+    let (session, suites, compressions) = ([0], [0, 2, 0xc0, 0x09], [1, 0]);
+    [&record[..], &handshake, &[3, minor], &[7; 32], &session, &suites, &compressions].concat()
+}
+
+/// At the peer port a certificate must also have the allowed name, and the address that its owner calls from.
+pub(super) fn of_members(binary: &Binary) -> Result<String, Failure> {
+    let [port] = crate::scratch::free_ports()?;
+    let rig = Rig::start(binary, |dir, _| {
+        vec![
+            format!("--listen-peer-urls=https://127.0.0.1:{port}"),
+            format!("--peer-cert-file={}", dir.join("server.crt").display()),
+            format!("--peer-key-file={}", dir.join("server.key").display()),
+            format!("--peer-trusted-ca-file={}", dir.join("ca.crt").display()),
+            "--peer-client-cert-auth".to_owned(),
+            "--peer-cert-allowed-cn=member".to_owned(),
+        ]
+    })?;
+    let ask = |source, identity: Option<&Issued>| {
+        let config = certificates::client(&rig.authority, identity, &["http/1.1"]);
+        Secure::over(connect_from(source, ([127, 0, 0, 1], port).into())?, &config)?.get("/version")
+    };
+    ask([127, 0, 8, 1].into(), Some(&rig.authority.issue("member", &["127.0.8.1"])))?;
+    let cases = [
+        (None, "tls: client didn't provide a certificate"),
+        (Some(Authority::new("strange").issue("member", &["127.0.8.3"])), "signed by unknown authority"),
+        (Some(rig.authority.issue("other", &["127.0.8.4"])), "client certificate authentication failed"),
+        (Some(rig.authority.issue("member", &["127.0.8.1"])), "is valid for 127.0.8.1, not 127.0.8.5"),
+    ];
+    for ((identity, why), last) in cases.iter().zip(2..) {
+        let source = IpAddr::from([127, 0, 8, last]);
+        ensure(ask(source, identity.as_ref()).is_err(), || format!("let in, where {why:?} was due"))?;
+        says(&rig, source, why)?;
+    }
+    Ok(format!("{} kinds of members", cases.len()))
 }
 
 fn says(rig: &Rig, source: IpAddr, why: &str) -> Result<(), Failure> {
