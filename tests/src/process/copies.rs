@@ -14,7 +14,7 @@ use crate::server::{Binary, Server, Site};
 
 use super::load::{Acknowledged, Load, Written};
 use super::model::Model;
-use super::{Failure, Verdict, ensure};
+use super::{Failure, Verdict, answered, ensure};
 
 const CLIENTS: u64 = 2;
 const PAUSE_MS_MAX: u64 = 400;
@@ -73,6 +73,6 @@ fn open(binary: &Binary, copy: Scratch, model: &Model, before: i64) -> Result<()
 
 fn revision(client: &mut Client) -> Result<i64, Failure> {
     let request = pb::RangeRequest { limit: 1, ..range("load/", "load0") };
-    let response = client.range(&request)?.map_err(|status| Failure::Wrong(format!("{status:?}")))?;
+    let response = answered(client.range(&request))?;
     Ok(response.header.unwrap_or_default().revision)
 }

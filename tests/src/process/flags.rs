@@ -106,7 +106,7 @@ fn refuse(binary: &Binary, refusal: &Refusal) -> Result<(), Failure> {
 fn terminate(binary: &Binary) -> Result<(), Failure> {
     let server = Server::start(binary, &[])?;
     let mut client = Client::open(server.client())?;
-    client.put(b"key", b"value")?.map_err(|status| Failure::Wrong(format!("{status:?}")))?;
+    answered(client.put(b"key", b"value"))?;
     drop(client);
     let start = Instant::now();
     let (status, _) = server.terminate()?;

@@ -13,7 +13,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::scratch::{Scratch, free_ports};
 use crate::server::{Binary, READY, START_MAX, Server, Site};
 
-use super::{Failure, Verdict, ensure};
+use super::{Failure, Verdict, answered, ensure};
 
 /// Someone who must refuse to start does so within this: it may ask others first.
 const REFUSED_WITHIN: Duration = Duration::from_secs(20);
@@ -196,9 +196,10 @@ fn launch_beside(binary: &Binary, other: &Server, state: &str) -> Result<Server,
 }
 
 fn members_of(address: SocketAddr) -> Result<Vec<pb::Member>, Failure> {
-    let list: Result<pb::MemberListResponse, _> =
-        Client::open(address)?.call("/etcdserverpb.Cluster/MemberList", &pb::MemberListRequest::default())?;
-    Ok(list.map_err(|status| Failure::Wrong(format!("{status:?}")))?.members)
+    let list: pb::MemberListResponse = answered(
+        Client::open(address)?.call("/etcdserverpb.Cluster/MemberList", &pb::MemberListRequest::default()),
+    )?;
+    Ok(list.members)
 }
 
 fn page(address: SocketAddr, path: &str) -> Result<String, Failure> {

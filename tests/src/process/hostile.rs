@@ -13,7 +13,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::server::{Binary, Server};
 use crate::wire::{Conn, End, Request};
 
-use super::{Failure, Verdict, ensure};
+use super::{Failure, Verdict, answered, ensure};
 
 type Check = fn(&mut Client, SocketAddr) -> Result<(), Failure>;
 
@@ -30,7 +30,7 @@ pub fn run(binary: &Binary) -> Verdict {
         ("clients that are gone when they are answered", gone),
     ];
     let mut client = Client::open(server.client())?;
-    client.put(b"large", &vec![0; LARGE])?.map_err(|status| Failure::Wrong(format!("{status:?}")))?;
+    answered(client.put(b"large", &vec![0; LARGE]))?;
     for (name, check) in checks {
         let mut client = Client::open(server.client())?;
         let before = put_marker(&mut client)?;
@@ -39,7 +39,7 @@ pub fn run(binary: &Binary) -> Verdict {
         ensure(server.is_running(), || format!("{name}: the server died of it"))?;
         server.kill_and_restart(binary)?;
         let mut client = Client::open(server.client())?;
-        let after = client.range(&get("marker"))?.map_err(|status| Failure::Wrong(format!("{status:?}")))?;
+        let after = answered(client.range(&get("marker")))?;
         let revision = after.header.unwrap_or_default().revision;
         let kept = revision == before && after.kvs.len() == 1;
         ensure(kept, || {
@@ -50,7 +50,7 @@ pub fn run(binary: &Binary) -> Verdict {
 }
 
 fn put_marker(client: &mut Client) -> Result<i64, Failure> {
-    let response = client.put(b"marker", b"kept")?.map_err(|status| Failure::Wrong(format!("{status:?}")))?;
+    let response = answered(client.put(b"marker", b"kept"))?;
     Ok(response.header.unwrap_or_default().revision)
 }
 

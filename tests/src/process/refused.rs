@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::differential::build::get;
 use crate::server::{Binary, Server, Site};
 
-use super::{Failure, Verdict, ensure};
+use super::{Failure, Verdict, answered, ensure};
 
 /// The first argument that makes this program a launcher.
 pub const LAUNCHER: &str = "refused-launcher";
@@ -73,12 +73,11 @@ fn check_keys(server: &Server, turn: usize) -> Result<(), Failure> {
     let mut client = Client::open(server.client())?;
     for earlier in 0..turn {
         let key = format!("turn{earlier}");
-        let found =
-            client.range(&get(key.as_str()))?.map_err(|status| Failure::Wrong(format!("{status:?}")))?;
+        let found = answered(client.range(&get(key.as_str())))?;
         ensure(found.kvs.len() == 1, || format!("{key} is gone in turn {turn}"))?;
     }
     let key = format!("turn{turn}");
-    client.put(key.as_bytes(), b"value")?.map_err(|status| Failure::Wrong(format!("{status:?}")))?;
+    answered(client.put(key.as_bytes(), b"value"))?;
     Ok(())
 }
 

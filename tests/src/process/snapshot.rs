@@ -19,7 +19,7 @@ use crate::scratch::Scratch;
 use crate::server::{Binary, Server, Site};
 
 use super::times::Times;
-use super::{Failure, Verdict, ensure};
+use super::{Failure, Verdict, answered, ensure};
 
 const VALUE_LEN: u64 = 1000;
 /// Keys written by one transaction while loading.
@@ -98,7 +98,7 @@ fn load(address: SocketAddr, keys: u64) -> Result<(), Failure> {
     let revision = deleted.header.unwrap_or_default().revision;
     client.compact(revision - 10, false)?.map_err(|status| Failure::Wrong(format!("compact: {status:?}")))?;
     write(address, keys / 30, keys / 25)?;
-    client.delete(&del_range(key(0), key(20)))?.map_err(|status| Failure::Wrong(format!("{status:?}")))?;
+    answered(client.delete(&del_range(key(0), key(20))))?;
     Ok(())
 }
 

@@ -24,7 +24,7 @@ use crate::server::{Binary, Server, Site};
 use crate::tunnel::Tunnel;
 use crate::wire::Request;
 
-use super::{Failure, Verdict, ensure, wait_until};
+use super::{Failure, Verdict, answered, ensure, wait_until};
 
 /// Runs all of it. `is_etcd` leaves out what etcd does not do.
 pub fn run(binary: &Binary, full: bool, is_etcd: bool) -> Verdict {
@@ -113,8 +113,8 @@ fn serves(binary: &Binary) -> Result<String, Failure> {
     let mut client = Client::open(tunnel.address())?;
     // Larger than any frame a plain port takes, and than what TLS sends at once.
     let value = vec![7; 1 << 20];
-    client.put(b"large", &value)?.map_err(told)?;
-    let got = client.range(&crate::differential::build::range(b"large", b""))?.map_err(told)?;
+    answered(client.put(b"large", &value))?;
+    let got = answered(client.range(&crate::differential::build::range(b"large", b"")))?;
     ensure(got.kvs.len() == 1 && got.kvs[0].value == value, || {
         "a large value changed on its way".to_owned()
     })?;
@@ -157,10 +157,6 @@ fn serves(binary: &Binary) -> Result<String, Failure> {
     }
     drop(rig.server.terminate()?);
     Ok("etcdctl, calls and pages".to_owned())
-}
-
-fn told(status: crate::wire::Status) -> Failure {
-    Failure::Wrong(format!("{status:?}"))
 }
 
 /// `--auto-tls`, on a port and on a name in the file system; the certificate stays the same.
