@@ -5,10 +5,10 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use net::front::lookup;
 use net::grpc::{Config, Event, Server};
 use net::h2::{self, frame};
 use net::hpack::Encoder;
+use net::service::lookup;
 
 const CALLS: u32 = 100;
 const MESSAGE_LEN: usize = 290;

@@ -12,14 +12,14 @@ use engine::auth::By;
 use engine::command::{self, RequestId};
 use engine::disk::Output;
 use engine::disk::mem::MemDisk;
-use engine::map::{self, Limits, Writer};
 use engine::mvcc::history::record::{Change, NewRecord};
 use engine::mvcc::history::{Config, History};
 use engine::mvcc::index::{Index, Root};
 use engine::mvcc::range::Progress;
 use engine::mvcc::reclaim::Reclaim;
+use engine::mvcc::scan::Budget;
 use engine::mvcc::store::{State, Store};
-use engine::mvcc::walk::Budget;
+use engine::pager::{self, Limits, Writer};
 use engine::request::{KeyRange, Put, RangeEnd, Write};
 use engine::types::{LeaseId, Seq};
 
@@ -41,7 +41,7 @@ fn empty_history() -> History {
 
 fn empty() -> Store<Writer> {
     let limits = Limits { page_count_max: 1 << 20, frame_count_max: 1 << 18, readers_max: 4 };
-    let pages = map::open(&mut MemDisk::new(), None, limits).expect("an empty index in memory").writer;
+    let pages = pager::open(&mut MemDisk::new(), None, limits).expect("an empty index in memory").writer;
     let history = empty_history();
     let index = Index::new(pages, Root::EMPTY);
     Store::new(index, history, State::INITIAL, BTreeSet::new(), Reclaim::default())
@@ -122,7 +122,7 @@ fn index(c: &mut Criterion) {
     let entry = view.get(&keys[0]).expect("all is in memory").expect("the key was put");
     let mut store = store;
     let limits = Limits { page_count_max: 1 << 20, frame_count_max: 1 << 18, readers_max: 4 };
-    let pages = map::open(&mut MemDisk::new(), None, limits).expect("an empty index in memory").writer;
+    let pages = pager::open(&mut MemDisk::new(), None, limits).expect("an empty index in memory").writer;
     let mut index = Index::new(pages, Root::EMPTY);
     drain(store.history_mut());
     let mut put = |count: usize| {

@@ -2,7 +2,7 @@
 //! all three.
 //!
 //! `KONTIKI_RAFT_COMMITS=n` commits n batches of `KONTIKI_RAFT_BATCH` entries and ends, for tools that count:
-//! `valgrind` says how many allocations that took (`docs/raft.md`).
+//! `valgrind` says how many allocations that took (`docs/internals/raft.md`).
 #![allow(missing_docs, reason = "criterion_group! makes a public function")]
 
 use std::time::Duration;

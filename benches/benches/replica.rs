@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use engine::disk::mem::MemDisk;
 use engine::disk::{Disk, FileName, Op, Outcome, Output};
-use engine::map::Limits;
+use engine::pager::Limits;
 use engine::replica::open::open;
 use engine::replica::{CallId, Config, Event, Replica, Work};
 use engine::request::{Put, Write};

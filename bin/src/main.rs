@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
-use kontiki::config::{self, Loaded};
-use kontiki::flags::Start;
-use kontiki::logging::Logger;
-use kontiki::{bootstrap, server};
+use server::config::flags::Start;
+use server::config::{self, Loaded};
+use server::telemetry::logging::Logger;
+use server::{bootstrap, lifecycle};
 
 fn main() -> ExitCode {
     let arguments: Vec<String> =
@@ -13,9 +13,9 @@ fn main() -> ExitCode {
     let (program, arguments) = arguments.split_first().map_or(("kontiki", &[][..]), |(p, a)| (p.as_str(), a));
     if let Some((tool, arguments)) = arguments.split_first() {
         match tool.as_str() {
-            "utl" => return kontiki::utl::run(arguments),
-            "tune" => return kontiki::tune::run(arguments),
-            "bench" => return kontiki::bench::run(arguments),
+            "utl" => return cli::utl::run(arguments),
+            "tune" => return cli::tune::run(arguments),
+            "bench" => return cli::bench::run(arguments),
             _ => {}
         }
     }
@@ -37,6 +37,6 @@ fn main() -> ExitCode {
                 ExitCode::FAILURE
             }
         },
-        Loaded::Serve(config) => server::run(*config),
+        Loaded::Serve(config) => lifecycle::run(*config),
     }
 }

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::time::Duration;
 
-use engine::map::page::{Miss, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 use engine::mvcc::index::entry::KeyEntry;
 use engine::mvcc::index::{Error, Index, Root};
+use engine::pager::page::{Miss, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 use engine::request::KeyRange;
 use engine::types::{LeaseId, Revision, Seq};
 

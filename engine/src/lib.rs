@@ -9,10 +9,7 @@
 pub mod request;
 
 // The checks of a request that need no state.
-pub mod check;
-
-// Whether a transaction might write one key twice.
-pub mod overlap;
+pub mod validate;
 
 // What it gets back: revisions, counts and pointers into the history, never copies of values.
 pub mod response;
@@ -33,7 +30,7 @@ pub mod disk;
 pub mod wal;
 
 // The index file as checked pages; the only unsafe code of the engine, but for a system call of `disk`.
-pub mod map;
+pub mod pager;
 
 // Many versions of every key: the index of newest versions and the history of all of them.
 pub mod mvcc;
@@ -45,7 +42,7 @@ pub mod lease;
 pub mod auth;
 
 // Who belongs to the cluster.
-pub mod members;
+pub mod membership;
 
 // A committed command becomes a state change.
 pub mod apply;
@@ -55,14 +52,8 @@ pub mod watch;
 // The store as a file that etcd's tools accept.
 pub mod snapshot;
 
-// A member's state for another.
-pub mod transfer;
-
 // One member, without input or output.
 pub mod replica;
-
-// Other cores that serve its clients.
-pub mod outpost;
 
 // Mistakes that the simulator must find.
 pub mod seeded;

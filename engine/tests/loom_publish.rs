@@ -8,9 +8,9 @@
 //! `--cfg loom` this file is empty.
 #![cfg(loom)]
 
-use engine::map::epoch::{Publication, TAG_WORDS, Version};
-use engine::map::page::PageNo;
-use engine::outpost::Floor;
+use engine::pager::epoch::{Publication, TAG_WORDS, Version};
+use engine::pager::page::PageNo;
+use engine::replica::view::Floor;
 use engine::types::Revision;
 use loom::cell::UnsafeCell;
 use loom::sync::Arc;

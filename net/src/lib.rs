@@ -2,9 +2,6 @@
 //!
 //! The modules stand in the order a request passes them.
 
-// Where members and clients are reached.
-pub mod url;
-
 // Listening sockets.
 pub mod listen;
 
@@ -33,13 +30,13 @@ pub mod api;
 pub mod pb;
 
 // Locks and elections, as a client of this very server.
-pub mod recipes;
+pub mod concurrency;
 
 // HTTP/1.1: health, version, metrics, JSON.
 pub mod http;
 
 // All connections of one core, between socket bytes and the replica.
-pub mod front;
+pub mod service;
 
 // What members say to each other: the handshake, and messages as bytes.
 pub mod peer;
@@ -47,5 +44,4 @@ pub mod peer;
 // Entries whose keys are never mistaken for later ones.
 pub mod slab;
 
-// Text in double quotes, as Go prints it.
-mod quote;
+pub mod gocompat;

@@ -8,7 +8,7 @@ use crate::step::Step;
 use crate::{root, tidy};
 
 /// Seeds are fixed in CI: a change must not fail for what another change brought. There are as many as find what is
-/// plainly wrong while somebody waits for the verdict; `docs/testing.md` tells of the long runs.
+/// plainly wrong while somebody waits for the verdict; `docs/internals/testing/README.md` tells of the long runs.
 const GENERATED_CALLS: &str = "3000";
 
 /// Beyond those of `cargo test`.

@@ -5,10 +5,10 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use net::tls::admission::Allowed;
 use net::tls::client::{Client, Trust};
 use net::tls::identity;
 use net::tls::protocol::{Protocol, Wishes};
+use net::tls::verifier::Allowed;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConnection;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use kontiki_benches::compare::{
     Contender, ETCD, NO_FSYNC, Options, Part, Results, SUBJECT, run_all, write_report,
 };
-use kontiki_tests::scratch::{scratch_root, workspace};
-use kontiki_tests::server::Binary;
+use kontiki_tests::harness::scratch::{scratch_root, workspace};
+use kontiki_tests::harness::server::Binary;
 
 const USAGE: &str = "\
 usage: compare [options]

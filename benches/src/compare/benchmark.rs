@@ -3,8 +3,8 @@
 use std::io;
 use std::process::Command;
 
-use kontiki_tests::scratch::workspace;
-use kontiki_tests::server::Server;
+use kontiki_tests::harness::scratch::workspace;
+use kontiki_tests::harness::server::Server;
 use load::{KEY_LEN, Method, key_bytes};
 
 use super::counters::Counters;

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use kontiki_tests::scratch::workspace;
-use kontiki_tests::server::Server;
+use kontiki_tests::harness::scratch::workspace;
+use kontiki_tests::harness::server::Server;
 use load::Method;
 
 use super::counters::Counters;

@@ -4,10 +4,10 @@ use std::error::Error;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::cluster::Cluster;
-use kontiki_tests::network::Network;
-use kontiki_tests::scratch::Scratch;
-use kontiki_tests::server::StartError;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::StartError;
 use load::{Method, Pace, Plan, Workload, run};
 
 use super::contender::{Contender, FLAGS};

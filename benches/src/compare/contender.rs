@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::certificates::Authority;
-use kontiki_tests::scratch::free_ports;
-use kontiki_tests::server::{Binary, Server, Site, StartError};
+use kontiki_tests::harness::certificates::Authority;
+use kontiki_tests::harness::scratch::free_ports;
+use kontiki_tests::harness::server::{Binary, Server, Site, StartError};
 use load::{Caller, Plan, Summary, Target, Unary, Workload, run_with};
 
 use super::ordered::Ordered;

@@ -9,8 +9,8 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::server::{Binary, Server, Site};
-use kontiki_tests::wire::{Conn, Request};
+use kontiki_tests::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::wire::{Conn, Request};
 use load::{Method, Pace, Plan, key_bytes};
 
 use super::contender::{Contender, FLAGS};
@@ -156,7 +156,7 @@ fn replayed(log: &[String]) -> Option<f64> {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_tests::scratch::Scratch;
+    use kontiki_tests::harness::scratch::Scratch;
 
     use super::*;
 

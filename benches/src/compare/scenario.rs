@@ -8,9 +8,9 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use kontiki_tests::scratch::{Scratch, scratch_root};
-use kontiki_tests::server::Server;
-use kontiki_tests::wire::{Conn, Request, frame_message};
+use kontiki_tests::harness::scratch::{Scratch, scratch_root};
+use kontiki_tests::harness::server::Server;
+use kontiki_tests::harness::wire::{Conn, Request, frame_message};
 use load::{Method, Pace, Plan, Summary, Target, Workload, key_bytes, run_watched};
 
 use crate::streams::{

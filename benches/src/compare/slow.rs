@@ -3,8 +3,8 @@
 use std::error::Error;
 use std::thread;
 
+use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::process::cluster::disk::Disk;
-use kontiki_tests::scratch::Scratch;
 use load::{Method, Plan, Summary, run};
 
 use super::cluster;

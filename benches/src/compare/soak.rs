@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
 
-use kontiki_tests::client::Client;
+use kontiki_tests::harness::client::Client;
 use load::Plan;
 
 use super::contender::Contender;

@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::client::Client;
 use kontiki_tests::differential::build::del_range;
 use kontiki_tests::differential::http1;
-use kontiki_tests::elsewhere::{Away, work_elsewhere};
-use kontiki_tests::proto::etcdserverpb as pb;
-use kontiki_tests::wire::{Conn, Request};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::remote_clients::{Away, work_elsewhere};
+use kontiki_tests::harness::wire::{Conn, Request};
 
 use super::contender::{Contender, SUBJECT};
 use super::results::Results;

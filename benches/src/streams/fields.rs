@@ -59,7 +59,7 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_tests::proto::etcdserverpb as pb;
+    use kontiki_tests::harness::proto::etcdserverpb as pb;
     use prost::Message;
 
     use super::*;

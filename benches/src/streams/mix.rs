@@ -6,8 +6,8 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use kontiki_tests::differential::build::{compare, del, del_range, get, op, put, range, txn};
-use kontiki_tests::proto::etcdserverpb as pb;
-use kontiki_tests::random::Random;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::random::Random;
 use load::{DRAIN_MAX, Latencies, Pace, Summary, Target, call};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use prost::Message;

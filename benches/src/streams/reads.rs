@@ -3,8 +3,8 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::proto::etcdserverpb as pb;
-use kontiki_tests::random::Random;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::random::Random;
 use load::{Latencies, Summary, Target, key_bytes};
 use prost::Message;
 
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     fn page(keys: &[&str], more: bool) -> Vec<u8> {
-        let kv = |key: &&str| kontiki_tests::proto::mvccpb::KeyValue {
+        let kv = |key: &&str| kontiki_tests::harness::proto::mvccpb::KeyValue {
             key: key.as_bytes().to_vec().into(),
             ..Default::default()
         };

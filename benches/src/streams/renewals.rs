@@ -5,8 +5,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::client::Client;
-use kontiki_tests::proto::etcdserverpb as pb;
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
 use load::{DRAIN_MAX, Latencies, Summary, Target};
 use prost::Message;
 

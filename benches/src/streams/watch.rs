@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::proto::etcdserverpb as pb;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
 use load::{Caller, DRAIN_MAX, KEY_LEN, Latencies, Method, Summary, Target, Unary, Workload, wait};
 use prost::Message;
 

@@ -22,18 +22,18 @@ pub mod read_txn;
 pub mod quota;
 
 // Who may write what.
-pub mod rights;
+pub mod authorize;
 
 use bytes::Bytes;
 
 use crate::auth::{AuthRequest, By};
 use crate::command::{self, Command, RequestId, Undecodable};
 use crate::error::ApiError;
-use crate::map::page::WritePages;
 use crate::mvcc::Cold;
 use crate::mvcc::range::Progress;
+use crate::mvcc::scan::Budget;
 use crate::mvcc::store::Store;
-use crate::mvcc::walk::Budget;
+use crate::pager::page::WritePages;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Compact, Op, Txn, Write};
 use crate::response::{OpAnswer, Response};
 use crate::types::{LeaseId, Revision};
@@ -103,7 +103,7 @@ impl Applying {
             if let Some(error) = gate(store, &write) {
                 return Ok(Progress::Done(Err(error)));
             }
-            if let Err(error) = rights::check(store.auth(), &store.building(), by, &write, budget)? {
+            if let Err(error) = authorize::check(store.auth(), &store.building(), by, &write, budget)? {
                 return Ok(Progress::Done(Err(error)));
             }
             self.is_allowed = true;

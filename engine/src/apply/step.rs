@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 
-use crate::map::page::WritePages;
 use crate::mvcc::Cold;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::range::{self, Progress, RangeTask};
+use crate::mvcc::scan::Budget;
 use crate::mvcc::store::Store;
-use crate::mvcc::walk::Budget;
 use crate::mvcc::wire;
+use crate::pager::page::WritePages;
 use crate::request::{DeleteRange, Op, RangeEnd};
 use crate::response::{DeleteAnswer, KvList, OpAnswer, PutAnswer};
 use crate::types::Seq;

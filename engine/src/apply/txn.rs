@@ -5,11 +5,11 @@
 //! could fail is checked, again against that state. After that nothing fails.
 
 use crate::error::ApiError;
-use crate::map::page::ReadPages;
 use crate::mvcc::Cold;
 use crate::mvcc::range::Progress;
+use crate::mvcc::scan::{Budget, Walk};
 use crate::mvcc::view::{At, Found, View};
-use crate::mvcc::walk::{Budget, Walk};
+use crate::pager::page::ReadPages;
 use crate::request::{Compare, CompareResult, CompareTarget, Filter, KeyRange, Op, Put, RangeEnd, Txn};
 use crate::response::{OpAnswer, TxnAnswer};
 use crate::types::{LeaseId, Revision};

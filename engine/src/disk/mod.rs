@@ -40,7 +40,7 @@ mod zeroes;
 mod removal;
 
 // What the page cache holds, without waiting.
-pub mod peek;
+pub mod nowait;
 
 // Log files through glommio.
 pub mod dma;

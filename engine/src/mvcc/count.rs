@@ -3,10 +3,10 @@
 
 use std::ops::RangeInclusive;
 
-use crate::map::page::ReadPages;
 use crate::mvcc::Cold;
+use crate::mvcc::scan::Budget;
 use crate::mvcc::view::{At, View};
-use crate::mvcc::walk::Budget;
+use crate::pager::page::ReadPages;
 use crate::request::KeyRange;
 use crate::types::Seq;
 

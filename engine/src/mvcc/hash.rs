@@ -7,12 +7,12 @@
 use std::collections::VecDeque;
 
 use crate::error::ApiError;
-use crate::map::page::ReadPages;
 use crate::mvcc::Cold;
 use crate::mvcc::range::Progress;
 use crate::mvcc::rows::{Purpose, Rows};
+use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
-use crate::mvcc::walk::Budget;
+use crate::pager::page::ReadPages;
 use crate::types::Revision;
 
 /// Hashes of compactions that are kept.

@@ -20,7 +20,7 @@ pub mod reclaim;
 pub mod view;
 
 // A scan at one revision, in slices.
-pub mod walk;
+pub mod scan;
 
 // How many keys a range has.
 mod count;
@@ -32,10 +32,10 @@ mod sorted;
 pub mod range;
 
 // A range whose answer comes in parts.
-pub mod chunks;
+pub mod range_stream;
 
 // Each key's newest version at a revision, as a set of records.
-pub mod survivors;
+pub mod live_set;
 
 // The rows that etcd would hold, in its order.
 pub mod rows;
@@ -49,7 +49,7 @@ pub mod store;
 // The latter as other cores find it.
 pub mod published;
 
-use crate::map::page::PageNo;
+use crate::pager::page::PageNo;
 
 /// What must be brought into memory before a read can go on. The reader gives up, has it fetched, and starts over.
 #[derive(Clone, Debug, PartialEq, Eq)]

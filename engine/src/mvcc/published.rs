@@ -1,8 +1,8 @@
 //! What goes with a published version, in the words that its root travels with: enough to read it on any core.
 
-use crate::map::{Tag, Version};
 use crate::mvcc::index::Root;
 use crate::mvcc::store::State;
+use crate::pager::{Tag, Version};
 use crate::types::{Revision, Seq};
 
 /// A published version.

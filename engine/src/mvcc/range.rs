@@ -4,13 +4,13 @@
 //! The count ignores limit and filters. Where it is not cheap to know, the whole range is passed.
 
 use crate::error::ApiError;
-use crate::map::page::ReadPages;
 use crate::mvcc::Cold;
 use crate::mvcc::count::Count;
+use crate::mvcc::scan::{Budget, Walk};
 use crate::mvcc::sorted::{SortKey, Sorted};
 use crate::mvcc::store::State;
 use crate::mvcc::view::{At, Found, View};
-use crate::mvcc::walk::{Budget, Walk};
+use crate::pager::page::ReadPages;
 use crate::request::{Range, RangeEnd, SortOrder, SortTarget};
 use crate::response::{KvList, Kvs, RangeAnswer};
 use crate::types::{Revision, Seq};

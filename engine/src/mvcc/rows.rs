@@ -7,13 +7,13 @@
 //! The walk goes on across writes, compactions and evictions, in slices. It needs nothing to stay but what is not dead
 //! at [`Rows::pin`].
 
-use crate::map::page::ReadPages;
 use crate::mvcc::history::record::Record;
+use crate::mvcc::live_set::Survivors;
 use crate::mvcc::range::Progress;
-use crate::mvcc::survivors::Survivors;
+use crate::mvcc::scan::Budget;
 use crate::mvcc::view::{At, View};
-use crate::mvcc::walk::Budget;
 use crate::mvcc::{Cold, wire};
+use crate::pager::page::ReadPages;
 use crate::types::{Revision, Seq};
 
 /// What the rows are for.

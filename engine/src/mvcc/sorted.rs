@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use crate::mvcc::walk::Budget;
+use crate::mvcc::scan::Budget;
 use crate::types::Seq;
 
 /// What a version costs that is put into its place, in keys that are passed.

@@ -9,8 +9,7 @@ use std::sync::Arc;
 
 use crate::auth::Auth;
 use crate::lease::record::{self, Lease};
-use crate::map::page::WritePages;
-use crate::members::{MemberChange, Roster};
+use crate::membership::{MemberChange, Roster};
 use crate::mvcc::Cold;
 use crate::mvcc::history::History;
 use crate::mvcc::history::record::{Change, NewRecord, Record};
@@ -19,6 +18,7 @@ use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{Index, IndexView, Root};
 use crate::mvcc::reclaim::{self, Reclaim, Spend};
 use crate::mvcc::view::View;
+use crate::pager::page::WritePages;
 use crate::request::{AlarmKind, Put};
 use crate::response::Previous;
 use crate::seeded::{self, Bug};

@@ -1,7 +1,6 @@
 //! One version of the store, for reading: which keys there are, at which revision, and where their records stand.
 
 use crate::lease::record::{self, Lease};
-use crate::map::page::ReadPages;
 use crate::mvcc::Cold;
 use crate::mvcc::history::Records;
 use crate::mvcc::index::IndexView;
@@ -9,6 +8,7 @@ use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::State;
 use crate::mvcc::wire;
+use crate::pager::page::ReadPages;
 use crate::types::{LeaseId, Revision, Seq};
 
 /// A version of the store. Cheap to make; borrowed, so never kept across a wait.

@@ -18,80 +18,45 @@
 //! Any error from here ([`Fatal`]) ends the process: a log that failed once is never written again, and
 //! bytes that are not what was written are never answered from.
 
-// What a checkpoint's meta page says about the store.
-pub mod payload;
-
 // What members tell each other.
-pub mod peer;
+pub mod message;
 
 // From a data directory to a replica.
 pub mod open;
 
 // From a member of a lost cluster to a cluster of one.
-pub mod alone;
+pub mod force_new_cluster;
 
 // Writes on their way to the log.
-mod proposals;
-
-// Changes of members on their way to the log.
-mod changes;
-
-// Whether this member is one.
-mod belonging;
-
-// Who leads, and what that means for those who wait.
-mod leadership;
-
-// Leadership for somebody else.
-mod handover;
-
-// A leader whose disk has stalled.
-mod bottleneck;
-
-// When the store's state goes to the index file.
-mod checkpoint;
+mod propose;
 
 // Committed entries into answers.
-mod applying;
+mod apply;
 
 // Reads that wait for an index.
-mod read;
+mod read_index;
 
 // When writes passed the log.
-pub mod passage;
-
-// Hashes that compactions leave.
-mod hashing;
-
-// Whether members store the same.
-pub mod comparing;
+pub mod write_timings;
 
 // Leases as clients ask for them, and their end.
 mod lease;
 
-// Leases at a member that does not lead.
-mod renewals;
-
 // State for members that are too far behind, and from a leader.
-mod transfers;
-
-// What compaction made dead is given back.
-mod reclaim;
-
-// Which turns have time for that, and for hashes.
-mod upkeep;
-
-// So is memory that nobody uses.
-mod memory;
-
-// A disk without room.
-mod space;
+mod snapshot;
 
 // Other cores that serve clients.
 mod outposts;
 
 // Who asks.
-mod identity;
+mod tokens;
+
+// Other cores that serve its clients.
+pub mod view;
+
+pub mod cluster;
+
+pub mod maintenance;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -104,42 +69,42 @@ use crate::disk::{Op, Outcome, Owner, Token};
 use crate::error::ApiError;
 use crate::lease::ids::LeaseIds;
 use crate::lease::lessor::Lessor;
-use crate::map;
 use crate::mvcc::history::OpenError;
 use crate::mvcc::history::cold::Wanted;
+use crate::mvcc::scan::Budget;
 use crate::mvcc::store::Store;
 use crate::mvcc::view::View;
-use crate::mvcc::walk::Budget;
 use crate::mvcc::{Cold, history};
-use crate::outpost::Outposts;
+use crate::pager;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
 use crate::response::Response;
 use crate::seeded::{self, Bug};
 use crate::types::Member;
 use crate::wal::{self, EntryId, WalFailure};
-use applying::ApplyQueue;
-use belonging::Belonging;
-use bottleneck::Bottleneck;
-use changes::Changes;
-use checkpoint::Checkpoints;
-use comparing::Comparing;
-use handover::Handover;
-use hashing::Hashing;
-use leadership::Leadership;
-use passage::Passage;
-use payload::Members;
-use peer::LeaseTimes;
-use proposals::Proposals;
-use read::Reads;
-use reclaim::Reclaiming;
-use renewals::Renewals;
-use space::Reserve;
-use transfers::Transfers;
+use apply::ApplyQueue;
+use cluster::conf_change::Changes;
+use cluster::disk_stall::Bottleneck;
+use cluster::leader::Leadership;
+use cluster::leader_transfer::Handover;
+use cluster::local_member::Belonging;
+use lease::forward::Renewals;
+use maintenance::checkpoint::Checkpoints;
+use maintenance::checkpoint_meta::Members;
+use maintenance::compaction_hash::Hashing;
+use maintenance::corruption_check::Comparing;
+use maintenance::disk_space::Reserve;
+use maintenance::reclaim::Reclaiming;
+use message::LeaseTimes;
+use propose::Proposals;
+use read_index::Reads;
+use snapshot::Transfers;
+use view::Outposts;
+use write_timings::Passage;
 
-pub use checkpoint::{CheckpointJob, Haste};
-pub use identity::Shown;
-pub use read::ReadStart;
-pub use reclaim::Pace;
+pub use maintenance::checkpoint::{CheckpointJob, Haste};
+pub use maintenance::reclaim::Pace;
+pub use read_index::ReadStart;
+pub use tokens::Shown;
 
 /// Names a call of the driver's; opaque here, and below 2^63.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -219,9 +184,9 @@ pub enum Work {
     /// For a background thread; it comes back to [`Replica::on_checkpoint`].
     Checkpoint(CheckpointJob),
     /// For a background thread: memory to fault in ahead of need. Back to [`Replica::on_prefaulted`].
-    Prefault(map::Prefault),
+    Prefault(pager::Prefault),
     /// For a background thread: mapped pages to fault in. Back to [`Replica::on_populated`].
-    Populate(map::Populate),
+    Populate(pager::Populate),
 }
 
 /// What a cold thing waits for.
@@ -243,7 +208,7 @@ pub enum Fatal {
     /// The history failed or is damaged.
     History(OpenError),
     /// The index failed or is damaged.
-    Index(map::MapError),
+    Index(pager::MapError),
     /// Stored bytes are not what was written.
     Damaged(String),
 }
@@ -283,7 +248,7 @@ pub struct Config {
     /// Learners there may be (etcd's `--max-learners`).
     pub learners_max: u16,
     /// When the leader compares what members store.
-    pub comparisons: comparing::Schedule,
+    pub comparisons: maintenance::corruption_check::Schedule,
     /// Raft's own configuration.
     pub raft: raft::Config,
     /// Time of one raft tick.
@@ -303,7 +268,7 @@ pub struct Config {
     /// Bytes of the history that may be on their way to the disk before more is proposed.
     pub history_unwritten_max: usize,
     /// The index.
-    pub map: map::Limits,
+    pub map: pager::Limits,
     /// A checkpoint is due after this many bytes of log.
     pub checkpoint_log_bytes: u64,
     /// And after this many applied entries.
@@ -334,7 +299,7 @@ impl Config {
             client_urls: Vec::new(),
             strict_reconfig: true,
             learners_max: 1,
-            comparisons: comparing::Schedule::default(),
+            comparisons: maintenance::corruption_check::Schedule::default(),
             raft: raft::Config::new(MemberId(member), seed),
             heartbeat: Duration::from_millis(100),
             request_timeout: Duration::from_secs(7),
@@ -344,7 +309,7 @@ impl Config {
             wal: wal::Config::default(),
             history: history::Config::default(),
             history_unwritten_max: 64 << 20,
-            map: map::Limits::default(),
+            map: pager::Limits::default(),
             checkpoint_log_bytes: 64 << 20,
             checkpoint_entries: 300_000,
             checkpoint_idle: Duration::from_secs(5),
@@ -365,8 +330,8 @@ pub struct Replica {
     config: Config,
     raft: Raft,
     wal: wal::Writer,
-    store: Store<map::Writer>,
-    loader: map::Loader,
+    store: Store<pager::Writer>,
+    loader: pager::Loader,
     proposals: Proposals,
     changes: Changes,
     belonging: Belonging,
@@ -630,12 +595,12 @@ impl Replica {
     }
 
     /// Memory was faulted in.
-    pub fn on_prefaulted(&mut self, done: map::Prefaulted) {
+    pub fn on_prefaulted(&mut self, done: pager::Prefaulted) {
         self.store.pages_mut().on_prefaulted(done);
     }
 
     /// Mapped pages were faulted in.
-    pub fn on_populated(&mut self, done: map::Populated) -> Result<(), Fatal> {
+    pub fn on_populated(&mut self, done: pager::Populated) -> Result<(), Fatal> {
         self.loader.on_populated(self.store.pages_mut(), done).map_err(Fatal::Index)?;
         self.pages_warmed();
         Ok(())
@@ -678,12 +643,12 @@ impl Replica {
     }
 
     /// What readers see.
-    pub fn view(&self) -> View<'_, map::Writer> {
+    pub fn view(&self) -> View<'_, pager::Writer> {
         self.store.view()
     }
 
     /// The store, for its counters.
-    pub fn store(&self) -> &Store<map::Writer> {
+    pub fn store(&self) -> &Store<pager::Writer> {
         &self.store
     }
 
@@ -702,9 +667,9 @@ impl Replica {
         match cold {
             Cold::Damaged(what) => Err(Fatal::Damaged(what.clone())),
             Cold::Page(no) => match self.loader.want(self.store.pages(), *no) {
-                map::Wanted::Ready => Ok(Coming::Now),
-                map::Wanted::Coming => Ok(Coming::Page),
-                map::Wanted::Gone => {
+                pager::Wanted::Ready => Ok(Coming::Now),
+                pager::Wanted::Coming => Ok(Coming::Page),
+                pager::Wanted::Gone => {
                     Err(Fatal::Damaged(format!("index page {} is referred to and not there", no.0)))
                 }
             },
@@ -762,7 +727,7 @@ impl Replica {
 
     /// Bytes of index pages in use and history not reclaimed: etcd's dbSize. Log and spares do not count.
     pub fn db_size(&self) -> u64 {
-        let pages = u64::from(self.store.pages().usage().live) * map::page::PAGE_SIZE as u64;
+        let pages = u64::from(self.store.pages().usage().live) * pager::page::PAGE_SIZE as u64;
         pages + self.store.history().size()
     }
 
@@ -772,17 +737,17 @@ impl Replica {
     }
 }
 
-fn load_work(load: map::Load) -> Work {
+fn load_work(load: pager::Load) -> Work {
     match load {
-        map::Load::Read(token, op) => Work::Disk(token, op),
-        map::Load::Populate(populate) => Work::Populate(populate),
+        pager::Load::Read(token, op) => Work::Disk(token, op),
+        pager::Load::Populate(populate) => Work::Populate(populate),
     }
 }
 
 fn log_entry(entry: raft::Entry) -> wal::Entry {
     let kind = match entry.kind {
-        raft::EntryKind::Normal => payload::NORMAL,
-        raft::EntryKind::ConfChange => payload::CONF_CHANGE,
+        raft::EntryKind::Normal => maintenance::checkpoint_meta::NORMAL,
+        raft::EntryKind::ConfChange => maintenance::checkpoint_meta::CONF_CHANGE,
     };
     wal::Entry { term: entry.term.0, index: entry.index.0, kind, data: entry.data }
 }

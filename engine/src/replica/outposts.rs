@@ -5,9 +5,9 @@ use std::time::Instant;
 use raft::MemberId;
 
 use super::{CallId, Coming, Event, Fatal, ReadStart, Replica};
-use crate::map;
 use crate::mvcc::Cold;
-use crate::outpost::{Outpost, Standing};
+use crate::pager;
+use crate::replica::view::{Outpost, Standing};
 use crate::seeded::{self, Bug};
 
 impl Replica {
@@ -59,7 +59,7 @@ impl Replica {
     /// Like [`Replica::fetch`], for somebody who may have read an older version: what is gone by now is not damaged.
     fn fetch_for_outpost(&mut self, name: CallId, cold: &Cold) -> Result<ReadStart, Fatal> {
         if let Cold::Page(no) = cold
-            && self.loader.want(self.store.pages(), *no) == map::Wanted::Gone
+            && self.loader.want(self.store.pages(), *no) == pager::Wanted::Gone
         {
             return Ok(ReadStart::Ready);
         }

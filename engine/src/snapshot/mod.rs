@@ -8,20 +8,7 @@
 //! This knows the format and what belongs in it; messages and connections are `net`'s. Idea and names:
 //! go.etcd.io/bbolt (`page.go`, `meta.go`) and etcd's `server/storage/schema`.
 
-// Pages, byte by byte.
-pub mod layout;
+// A member's state for another.
+pub mod transfer;
 
-// Rows in order into pages in order.
-pub mod tree;
-
-// What etcd keeps besides keys.
-pub mod contents;
-
-// The whole file, in two passes.
-pub mod image;
-
-// Such a file read, whoever wrote it.
-pub mod read;
-
-// What it holds, as the first state of a new cluster.
-pub mod restore;
+pub mod bbolt;

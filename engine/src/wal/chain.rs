@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::survey::{Found, Survey};
+use super::scan::{Found, Survey};
 use crate::disk::FileName;
 
 /// The accepted blocks, and why there are no more.

@@ -11,7 +11,7 @@ use super::config::Config;
 use super::frame::{self, Frame};
 use super::layout::HEADER_BYTES;
 use super::recover::{Policy, RecoverError, Recovered, Voters, judge};
-use super::survey::{Broken, Found, Survey, survey};
+use super::scan::{Broken, Found, Survey, survey};
 use super::{EntryId, Identity, open};
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op};
 

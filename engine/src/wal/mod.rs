@@ -3,7 +3,7 @@
 //! Raft entries, votes, configurations and snapshot marks become frames, frames become blocks, blocks become
 //! writes with up to K in flight. A block is durable by its own completion and counts when all before it are
 //! durable too. Recovery tells a torn tail, which is cut, from damaged acknowledged data, which never is. The
-//! reasoning, and what is assumed of the disk, stand in `docs/wal.md`; the rules on storage faults follow
+//! reasoning, and what is assumed of the disk, stand in `docs/internals/formats/wal.md`; the rules on storage faults follow
 //! "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018) in spirit.
 //!
 //! Not here: what an entry means (the replica), who may vote (raft), how bytes reach a device (`disk`). The
@@ -39,10 +39,10 @@ mod error;
 mod reader;
 
 // What valid blocks lie where: the evidence that recovery judges.
-mod survey;
+mod scan;
 
 // The short way to the same evidence: what the index holds is not read.
-mod walk;
+mod fast_scan;
 
 // Which of them count.
 mod chain;

@@ -17,12 +17,12 @@ use bytes::Bytes;
 
 use super::chain::{Chain, follow};
 pub use super::error::RecoverError;
+use super::fast_scan::survey_above;
 use super::frame::{self, BadFrame};
 use super::layout::flags;
 use super::replay::{Replay, Replayed};
+use super::scan::{Body, Found, Survey, read_heads};
 use super::segment::{Segment, Spare};
-use super::survey::{Body, Found, Survey, read_heads};
-use super::walk::survey_above;
 use super::{Entry, EntryId, HardState, Identity};
 use crate::disk::{Disk, FileName, Op};
 use crate::seeded::{self, Bug};

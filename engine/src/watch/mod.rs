@@ -8,7 +8,7 @@
 //! unless it is so far back that a compaction has passed it (`lag`).
 //!
 //! No clock, no wire, no socket: `now` comes in, and [`Watchers::poll`] says what to tell next. What a watcher may
-//! expect is in `docs/watch.md`; what etcd does, in its `server/storage/mvcc/watchable_store.go` and
+//! expect is in `docs/internals/watch.md`; what etcd does, in its `server/storage/mvcc/watchable_store.go` and
 //! `server/etcdserver/api/v3rpc/watch.go`.
 
 // Intervals of keys.
@@ -39,11 +39,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use crate::error::ApiError;
-use crate::map::page::ReadPages;
 use crate::mvcc::Cold;
 use crate::mvcc::history::record::Record;
+use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
-use crate::mvcc::walk::Budget;
+use crate::pager::page::ReadPages;
 use crate::request::{KeyRange, RangeEnd};
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};

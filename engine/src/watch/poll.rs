@@ -7,10 +7,10 @@ use super::search::{self, Events, Gaps, Search};
 use super::stream::Item;
 use super::watcher::{Found, State, Watcher};
 use super::{Filter, PROGRESS_OF_ALL, Refusal, StreamId, Watchers};
-use crate::map::page::ReadPages;
 use crate::mvcc::Cold;
+use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
-use crate::mvcc::walk::Budget;
+use crate::pager::page::ReadPages;
 use crate::types::{Revision, Seq};
 
 /// What a client is told.

@@ -6,12 +6,12 @@
 
 use super::Filter;
 use super::keys::Keys;
-use crate::map::page::ReadPages;
 use crate::mvcc::Cold;
 use crate::mvcc::history::Records;
 use crate::mvcc::history::record::Record;
+use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
-use crate::mvcc::walk::Budget;
+use crate::pager::page::ReadPages;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 

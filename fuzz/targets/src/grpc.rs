@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use net::front::lookup;
 use net::grpc::{CallId, Code, Config, Event, Server, Status};
 use net::h2;
 use net::h2::frame::{self, Frame, PREFACE, flag, kind};
 use net::hpack::Encoder;
+use net::service::lookup;
 
 /// Input arrives in pieces of these sizes.
 const PIECES: [usize; 4] = [1 << 20, 1000, 17, 1];

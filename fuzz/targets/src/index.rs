@@ -1,9 +1,9 @@
 //! A tree with bytes of its pages changed: every read and write ends, and finds either an answer or damage.
 
-use engine::map::page::{Miss, PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 use engine::mvcc::index::entry::KeyEntry;
 use engine::mvcc::index::table::Table;
 use engine::mvcc::index::{Error, Index, IndexView, Root};
+use engine::pager::page::{Miss, PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 use engine::request::{KeyRange, RangeEnd};
 use engine::types::{LeaseId, Revision, Seq};
 

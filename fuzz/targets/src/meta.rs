@@ -4,14 +4,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use engine::disk::FileName;
-use engine::map::layout::Meta;
-use engine::map::page::{PAGE_SIZE, PageNo};
-use engine::members::change::Proposed;
-use engine::members::record::Row;
+use engine::membership::change::Proposed;
+use engine::membership::record::Row;
 use engine::mvcc::index::Root;
 use engine::mvcc::index::entry::KeyEntry;
+use engine::pager::layout::Meta;
+use engine::pager::page::{PAGE_SIZE, PageNo};
+use engine::replica::maintenance::checkpoint_meta::{Members, Payload};
 use engine::replica::open::open;
-use engine::replica::payload::{Members, Payload};
 use raft::ConfChange;
 
 use crate::input::{Edit, Input};

@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use engine::disk::mem::MemDisk;
 use engine::disk::{BLOCK_SIZE, Disk, FileName};
-use engine::map::Limits;
-use engine::map::page::PAGE_SIZE;
 use engine::mvcc::history;
+use engine::pager::Limits;
+use engine::pager::page::PAGE_SIZE;
 use engine::replica::open::{Opened, open};
 use engine::replica::{CallId, Config, Event, Replica, Work};
 use engine::request::{Put, Write};

@@ -3,16 +3,16 @@
 //! Headers of this service show no revision. Lists are in ascending order of id.
 
 use engine::error::ApiError;
-use engine::members::{MemberChange, id};
+use engine::membership::{MemberChange, id};
 use engine::types::Member;
 use prost::Message;
 
 use super::Refusal;
 use super::header::Origin;
+use crate::gocompat::url::Url;
 use crate::pb;
 use crate::pb::etcdserverpb;
 use crate::pb::wire::Malformed;
-use crate::url::Url;
 
 /// Decodes the request of `MemberList`: whether the list must be linearizable.
 pub fn decode_member_list(message: &[u8]) -> Result<bool, Malformed> {

@@ -14,8 +14,8 @@
 //! byte. A record the disk has to deliver, or a walk that needs its next batch, stops the filling and is named; the
 //! caller resumes when it is there.
 
-use engine::mvcc::chunks::Chunk;
 use engine::mvcc::range::LongList;
+use engine::mvcc::range_stream::Chunk;
 use engine::response::{KvList, Response};
 use engine::types::Seq;
 

@@ -4,10 +4,10 @@
 //! without allocating: the put and the single-key read that make up nearly all traffic. Everything it declines goes
 //! through an `Encoder`, which works in pieces.
 
-use engine::check;
 use engine::error::{ApiError, Code};
 use engine::request::{Compact, DeleteRange, Op, Put, Range, SortOrder, SortTarget, Txn};
 use engine::response::{DeleteAnswer, KvList, Kvs, Previous, RangeAnswer, Response};
+use engine::validate;
 
 use super::Refusal;
 use super::header::{Header, Origin};
@@ -66,10 +66,10 @@ impl KvRequest<'_> {
     /// The checks that need no state, in etcd's order. In etcd they come after the quota check.
     pub fn check(&self, ops_max: usize) -> Result<(), ApiError> {
         match self {
-            KvRequest::Range(range) => check::check_range(range),
-            KvRequest::Put(put) => check::check_put(put),
-            KvRequest::DeleteRange(delete) => check::check_delete(delete),
-            KvRequest::Txn(txn) => check::check_txn(txn, ops_max),
+            KvRequest::Range(range) => validate::check_range(range),
+            KvRequest::Put(put) => validate::check_put(put),
+            KvRequest::DeleteRange(delete) => validate::check_delete(delete),
+            KvRequest::Txn(txn) => validate::check_txn(txn, ops_max),
             KvRequest::Compact(_) => Ok(()),
         }
     }

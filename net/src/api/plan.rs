@@ -3,7 +3,7 @@
 //! Back to front, because the length of every nested message must stand before it: see `pb::back`. One pass over the
 //! answer, however deep its transactions are nested.
 
-use engine::mvcc::chunks::Chunk;
+use engine::mvcc::range_stream::Chunk;
 use engine::request::AlarmKind;
 use engine::response::{
     DeleteAnswer, KvList, Kvs, OpAnswer, Previous, PutAnswer, RangeAnswer, Response, TxnAnswer,
@@ -12,7 +12,7 @@ use engine::response::{
 use super::encoder::Cut;
 use super::header::{Header, Origin};
 use super::{auth, cluster};
-use crate::pb::back::Back;
+use crate::pb::reverse::Back;
 use crate::pb::wire::len_field_len;
 
 /// Field numbers of the answers.

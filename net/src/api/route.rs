@@ -4,8 +4,8 @@ use engine::error::Code;
 
 use super::Refusal;
 use super::kv::KvMethod;
+use crate::gocompat::quote::quote;
 use crate::grpc::MethodId;
-use crate::quote::quote;
 
 /// Every method etcd 3.6 serves on its client port, built here or not yet, and `RangeStream` of 3.7.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

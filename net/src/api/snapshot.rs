@@ -3,13 +3,13 @@
 //! As etcd sends it: pieces of 32 KiB, each with what is left behind it and the version of the stored data, without a
 //! header.
 
-use engine::map::page::ReadPages;
 use engine::mvcc::Cold;
 use engine::mvcc::range::Progress;
+use engine::mvcc::scan::Budget;
 use engine::mvcc::view::View;
-use engine::mvcc::walk::Budget;
-use engine::snapshot::contents::Facts;
-use engine::snapshot::image::Image;
+use engine::pager::page::ReadPages;
+use engine::snapshot::bbolt::contents::Facts;
+use engine::snapshot::bbolt::image::Image;
 use engine::types::Revision;
 use prost::Message;
 

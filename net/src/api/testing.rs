@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::mvcc::range::LongList;
+use engine::mvcc::scan::Walk;
 use engine::mvcc::view::At;
-use engine::mvcc::walk::Walk;
 use engine::request::{AlarmKind, Filter, KeyRange};
 use engine::response::{
     DeleteAnswer, KvList, Kvs, OpAnswer, Previous, PutAnswer, RangeAnswer, Response, TxnAnswer,

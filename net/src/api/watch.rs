@@ -6,10 +6,10 @@
 use std::borrow::Cow;
 
 use engine::error::ApiError;
-use engine::map::page::ReadPages;
 use engine::mvcc::Cold;
+use engine::mvcc::scan::Budget;
 use engine::mvcc::view::View;
-use engine::mvcc::walk::Budget;
+use engine::pager::page::ReadPages;
 use engine::request::KeyRange;
 use engine::types::Revision;
 use engine::watch::{Batch, Create, Event, Events, Filter, Message, Next, Options, Refusal};

@@ -10,8 +10,8 @@
 
 use super::frame::PREFIX_LEN;
 use super::metadata::{Metadata, MethodId, MethodKind};
+use super::stats::{Ended, Stages, Tally};
 use super::status::Code;
-use super::tally::{Ended, Stages, Tally};
 use crate::h2::{Connection, StreamKey, abuse::STREAM_COST_BYTES};
 use std::time::Instant;
 

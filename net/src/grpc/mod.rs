@@ -69,13 +69,13 @@ mod gzip;
 mod deadline;
 
 // What calls add up to, and which took long.
-pub mod tally;
+pub mod stats;
 
 // What a call in flight remembers.
 pub mod call;
 
 // Requests that are no calls.
-pub mod page;
+pub mod http;
 
 // All of the above over an HTTP/2 connection: the driver's side.
 pub mod server;
@@ -84,12 +84,12 @@ pub mod server;
 pub mod client;
 
 // One call of such a client over a stream of bytes.
-pub mod asking;
+pub mod client_call;
 
 pub use call::CallId;
 pub use client::Client;
+pub use http::Page;
 pub use metadata::{Lookup, Metadata, MethodId, MethodKind, Route};
-pub use page::Page;
 pub use server::{Config, Event, Server};
+pub use stats::Tally;
 pub use status::{Code, Status};
-pub use tally::Tally;

@@ -1,4 +1,4 @@
-//! What a peer may ask of us without doing work, and the meters that notice. `docs/limits.md` is the list for operators.
+//! What a peer may ask of us without doing work, and the meters that notice. `docs/reference/limits.md` is the list for operators.
 //!
 //! Every limit is far above what an honest etcd client does. Two habits of honest clients shape them: one Go
 //! connection sends a PING and a WINDOW_UPDATE per call, and a client may keep thousands of streams open. So there is

@@ -1,7 +1,7 @@
 //! Who may ask: the `Host` header against DNS rebinding, the `Origin` header for browsers.
 
 use super::endpoints::Response;
-use crate::quote::quote;
+use crate::gocompat::quote::quote;
 
 /// Who may ask a client port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

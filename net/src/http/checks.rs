@@ -4,7 +4,7 @@ use engine::error::ApiError;
 use engine::request::AlarmKind;
 
 use super::endpoints::{Probe, Response};
-use super::query;
+use crate::gocompat::query;
 
 /// A check of `/livez` or `/readyz`, in the order they run here; etcd's order is random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

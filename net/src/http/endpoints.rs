@@ -23,7 +23,8 @@ use engine::types::Member;
 
 use super::access::Access;
 use super::checks::{Checks, Outcome, Rest};
-use super::{peer, query};
+use super::peer;
+use crate::gocompat::query;
 use crate::grpc::Page;
 
 /// What the answers are made from.

@@ -4,10 +4,7 @@
 pub mod sniff;
 
 // How long each step may take.
-pub mod pace;
-
-// Parameters of a URL.
-pub mod query;
+pub mod timeouts;
 
 // Who may ask.
 pub mod access;

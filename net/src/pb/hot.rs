@@ -227,10 +227,10 @@ fn sort_target(number: i32) -> SortTarget {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pb::back::Back;
     use crate::pb::etcdserverpb as pb;
     use crate::pb::etcdserverpb::compare::TargetUnion;
     use crate::pb::etcdserverpb::request_op::Request;
+    use crate::pb::reverse::Back;
     use proptest::collection::vec;
     use proptest::prelude::*;
     use prost::Message;

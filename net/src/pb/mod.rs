@@ -8,7 +8,7 @@
 pub mod wire;
 
 // Messages written back to front, around bytes that come later.
-pub mod back;
+pub mod reverse;
 
 // Put, Range, DeleteRange, Txn and Compaction, decoded in place.
 pub mod hot;

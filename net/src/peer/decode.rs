@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;
 use engine::mvcc::hash::KvHash;
-use engine::replica::peer::{HashBody, LeaseBody, LeaseTimes, MemberBody, Message, TransferBody};
+use engine::replica::message::{HashBody, LeaseBody, LeaseTimes, MemberBody, Message, TransferBody};
 use engine::types::{LeaseId, Revision, Seq};
 use raft::{
     AppendOutcome, ConfChange, ConfState, Entry, EntryKind, LogIndex, MemberId, Payload, ReadRound,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use engine::mvcc::hash::KvHash;
-use engine::replica::peer::{HashBody, LeaseBody, MemberBody, Message, TransferBody};
+use engine::replica::message::{HashBody, LeaseBody, MemberBody, Message, TransferBody};
 use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
 use raft::{AppendOutcome, EntryKind, MemberId, Payload, SnapshotMeta, Term};
 

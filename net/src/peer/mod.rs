@@ -1,4 +1,4 @@
-//! What members say to each other as bytes: the handshake, and frames of messages (`docs/peer.md`).
+//! What members say to each other as bytes: the handshake, and frames of messages (`docs/internals/formats/peer-protocol.md`).
 //!
 //! Sans-IO. Who is dialled, when, and what is done with a refusal, is the driver's business. Every member dials every other
 //! one twice, once a [`Lane`]: votes and heartbeats must not wait behind a megabyte of entries. Messages flow from the
@@ -25,7 +25,7 @@ mod tests;
 
 use std::fmt;
 
-use engine::replica::peer::Message;
+use engine::replica::message::Message;
 
 pub use decode::decode;
 pub use encode::encode;

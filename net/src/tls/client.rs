@@ -9,8 +9,8 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, Error};
 use rustls::{RootCertStore, SignatureScheme};
 
-use super::admission::Allowed;
 use super::protocol::Protocol;
+use super::verifier::Allowed;
 
 /// How a dialler greets. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -19,19 +19,16 @@ pub mod identity;
 pub mod names;
 
 // Certificates that are taken back.
-pub mod revoked;
+pub mod crl;
 
 // Who is let in.
-pub mod admission;
+pub mod verifier;
 
 // The listener's side.
 pub mod server;
 
 // The dialler's side.
 pub mod client;
-
-// What went wrong, in Go's words.
-pub mod words;
 
 #[cfg(test)]
 pub(crate) mod testing;

@@ -7,8 +7,8 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 
-use super::admission::Admission;
 use super::protocol::Protocol;
+use super::verifier::Admission;
 
 /// How a listener greets. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -1,7 +1,7 @@
 //! What must hold at every moment, seen from outside all members, checked after every event of every test that uses
 //! the cluster: thesis figure 3.2, and what reads, windows and disks add.
 //!
-//! The numbers are those of the table in `docs/raft.md`. Nothing here asks a member what it believes where its
+//! The numbers are those of the table in `docs/internals/raft.md`. Nothing here asks a member what it believes where its
 //! messages and its disk can be asked instead.
 
 use std::collections::{BTreeMap, BTreeSet};

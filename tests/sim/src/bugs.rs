@@ -156,7 +156,7 @@ fn hunt_seed(seed: u64) -> Option<Find> {
         return None;
     }
     let mut rows = faults::crash::points_of(seed, 20);
-    rows.extend(faults::rot::Zone::ALL.map(|zone| faults::rot::bit_flips_of(zone, seed, 10)));
+    rows.extend(faults::bit_rot::Zone::ALL.map(|zone| faults::bit_rot::bit_flips_of(zone, seed, 10)));
     rows.into_iter().find_map(|Row { name, wrong, .. }| {
         let (case, what) = wrong.first()?.split_once(": ")?;
         Some(Find { case: format!("{name}, {case}"), what: what.to_owned() })

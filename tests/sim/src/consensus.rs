@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::replica::peer::Message;
+use engine::replica::message::Message;
 use raft::{AppendOutcome, ConfState, LogIndex, MemberId, Payload, Raft, Role, Term};
 
 use crate::call::MEMBER;

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use engine::members::Roster;
-use engine::members::record::Row;
+use engine::membership::Roster;
+use engine::membership::record::Row;
 use engine::mvcc::Cold;
 use engine::mvcc::history::record::Record;
 use engine::mvcc::index::table::Table;
@@ -16,7 +16,7 @@ use engine::replica::Replica;
 use engine::request::AlarmKind;
 use engine::types::{LeaseId, Seq};
 
-use crate::judge::kv_of;
+use crate::checker::kv_of;
 use crate::model::{Change, Model};
 
 /// What is stored.

@@ -2,7 +2,7 @@
 //! knows what etcd would have answered.
 //!
 //! Not here: sockets and protobuf (`tests/differential` and `tests/process` have those). The idea of a whole system in one
-//! thread under one seed is FoundationDB's; naming the faults that each file may suffer is TigerBeetle's. `docs/testing.md`
+//! thread under one seed is FoundationDB's; naming the faults that each file may suffer is TigerBeetle's. `docs/internals/testing/README.md`
 //! says how to run it and what it has found.
 //!
 //! The modules stand in the order a call passes them.
@@ -35,10 +35,10 @@ pub mod network;
 pub mod consensus;
 
 // Whether members stay true to a leader they hear.
-pub mod loyalty;
+pub mod leader_stickiness;
 
 // What a run of many seeds must have come across.
-pub mod goals;
+pub mod coverage;
 
 // Machines, processes, clients.
 pub mod world;
@@ -59,7 +59,7 @@ pub mod hash;
 pub mod hashes;
 
 // Whether what was answered could be right.
-pub mod judge;
+pub mod checker;
 
 // The same of users and roles.
 pub mod rights;
@@ -77,7 +77,7 @@ pub mod outcome;
 pub mod faults;
 
 // Many runs at once.
-pub mod crowd;
+pub mod parallel;
 
 // Whether seeded bugs are found.
 #[cfg(feature = "seeded-bugs")]

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use sim::cluster;
-use sim::crowd::run_all;
+use sim::coverage::{Goal, Goals};
 use sim::faults;
-use sim::goals::{Goal, Goals};
 use sim::outcome::{Outcome, Row};
+use sim::parallel::run_all;
 use sim::seeds::{self, Passed};
 use sim::trace::brief;
 use sim::world::World;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use engine::disk::pcg::Pcg;
-use engine::replica::peer::Message;
+use engine::replica::message::Message;
 use raft::Payload;
 
 /// How bad it is.

@@ -13,7 +13,7 @@ pub enum Outcome {
     Right,
     /// The process ended, or the data directory was refused, with a sentence that says why.
     Detected(String),
-    /// Lost or wrong where nothing on the disk can tell: see "Blind spots" in `docs/testing.md`.
+    /// Lost or wrong where nothing on the disk can tell: see "Blind spots" in `docs/internals/testing/README.md`.
     Blind,
     /// What must never happen.
     Wrong(String),

@@ -11,7 +11,7 @@ use engine::auth::{Auth, AuthRequest, By};
 use engine::disk::pcg::Pcg;
 use engine::response::Response;
 
-use crate::judge::{never_looked, says_nothing};
+use crate::checker::{never_looked, says_nothing};
 
 /// With more requests whose outcome is unknown there are too many states.
 const OPEN_MAX: usize = 3;

@@ -2,8 +2,8 @@
 
 use engine::disk::mem::Fault;
 
-use crate::goals::Goals;
-use crate::judge::Tally;
+use crate::checker::Tally;
+use crate::coverage::Goals;
 use crate::outcome::Outcome;
 use crate::world::{Stop, World};
 

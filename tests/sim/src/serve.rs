@@ -10,14 +10,14 @@ use engine::error::ApiError;
 use engine::lease::lessor::Renewal;
 use engine::mvcc::Cold;
 use engine::mvcc::range::{self, Progress, RangeTask};
-use engine::mvcc::walk::Budget;
-use engine::outpost::Backend;
+use engine::mvcc::scan::Budget;
+use engine::replica::view::Backend;
 use engine::replica::{CallId, Event, Fatal, ReadStart, Replica};
 use engine::response::{KvList, Kvs, OpAnswer, RangeAnswer, Response};
 use engine::types::{LeaseId, Revision, Seq};
 
 use crate::call::{Kv, Op, Reply, Request};
-use crate::judge::kv_of;
+use crate::checker::kv_of;
 
 /// The call of the world itself, which waits for what its dump found cold.
 pub const PROBE: CallId = CallId(u64::MAX >> 1);

@@ -6,10 +6,10 @@ use std::time::Duration;
 use engine::disk::Op;
 use engine::disk::pcg::Pcg;
 use engine::mvcc::history;
-use engine::mvcc::walk::Budget;
-use engine::replica::comparing::Schedule;
+use engine::mvcc::scan::Budget;
+use engine::replica::maintenance::corruption_check::Schedule;
 use engine::replica::{Config, Pace};
-use engine::{map, wal};
+use engine::{pager, wal};
 
 use crate::call::MEMBER;
 
@@ -140,7 +140,7 @@ impl Settings {
         config.apply_slice = self.apply_slice;
         config.reclaim = self.reclaim;
         // A mapping of its own for each of thousands of openings: small ones.
-        config.map = map::Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };
+        config.map = pager::Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };
         config.reserve_bytes = 32 << 10;
         config.checkpoint_entries = self.checkpoint_entries;
         config.checkpoint_log_bytes = 64 << 10;

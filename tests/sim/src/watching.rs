@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use engine::disk::pcg::Pcg;
 use engine::mvcc::Cold;
-use engine::mvcc::walk::Budget;
-use engine::outpost::Backend;
+use engine::mvcc::scan::Budget;
+use engine::replica::view::Backend;
 use engine::replica::{CallId, Fatal};
 use engine::types::Revision;
 use engine::watch::{self, Batch, Create, Filter, Message, Next, Options, Poll, StreamId, Watchers};
 
-use crate::judge::kv_of;
+use crate::checker::kv_of;
 use crate::model::{Change, Model};
 use crate::watchers::{Told, Watcher, any_keys};
 use bytes::Bytes;

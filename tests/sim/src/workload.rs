@@ -2,9 +2,9 @@
 //! so that a value tells who wrote it.
 
 use bytes::Bytes;
-use engine::check;
 use engine::disk::pcg::Pcg;
 use engine::request::{AlarmAction, AlarmKind, CompareResult, SortOrder, SortTarget};
+use engine::validate;
 
 use crate::call::{Compare, Keys, Op, Range, Request, Target, Txn};
 
@@ -164,7 +164,7 @@ impl Workload {
         loop {
             let txn = self.txn_of(pcg, revision, 0);
             // What etcd would refuse before it does anything is not asked for.
-            if check::check_txn(&txn.as_engine(), OPS_MAX).is_ok() {
+            if validate::check_txn(&txn.as_engine(), OPS_MAX).is_ok() {
                 return Op::Txn(txn);
             }
         }

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use engine::members::MemberChange;
+use engine::membership::MemberChange;
 use sim::call::MEMBER;
 use sim::cluster;
-use sim::faults::rot::Zone;
-use sim::goals::Goal;
+use sim::coverage::Goal;
+use sim::faults::bit_rot::Zone;
 use sim::world::World;
 use sim::world::members::member_of;
 

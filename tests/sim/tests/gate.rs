@@ -49,12 +49,12 @@ fn crashes_at_disk_events_lose_nothing() {
 
 #[test]
 fn rot_is_found_or_harmless() {
-    check(80, faults::rot::bit_flips, true);
+    check(80, faults::bit_rot::bit_flips, true);
 }
 
 #[test]
 fn a_lying_drive_is_found_or_harmless() {
-    check(100, faults::lies::lies, true);
+    check(100, faults::lost_writes::lies, true);
 }
 
 #[test]

@@ -8,11 +8,11 @@ use engine::disk::Disk;
 use engine::disk::mem::MemDisk;
 use engine::error::ApiError;
 use engine::lease::lessor::{Later, Renewal};
-use engine::map;
-use engine::members::MemberChange;
+use engine::membership::MemberChange;
 use engine::mvcc::index::table::Table;
 use engine::mvcc::index::{self, Index};
-use engine::replica::payload::Payload;
+use engine::pager;
+use engine::replica::maintenance::checkpoint_meta::Payload;
 use engine::response::Response;
 use engine::types::Member;
 use sim::cluster;
@@ -282,10 +282,10 @@ fn who_hears_only_others_that_were_removed_asks_still() {
 }
 
 /// Takes the rows of members out of the index, as the first versions never wrote them.
-fn forget_rows(disk: &mut MemDisk, limits: map::Limits) {
-    let opened = map::open(disk, None, limits).unwrap();
+fn forget_rows(disk: &mut MemDisk, limits: pager::Limits) {
+    let opened = pager::open(disk, None, limits).unwrap();
     let mut payload = Payload::decode(&opened.payload).unwrap();
-    let (mut index, mut loader) = (Index::new(opened.writer, payload.root), map::Loader::new());
+    let (mut index, mut loader) = (Index::new(opened.writer, payload.root), pager::Loader::new());
     loop {
         match index.remove_row(Table::Member, &id(0).to_be_bytes()) {
             Ok(_) => break,
@@ -294,7 +294,7 @@ fn forget_rows(disk: &mut MemDisk, limits: map::Limits) {
         }
     }
     payload.root = index.root();
-    index.pages_mut().publish(payload.root.page, map::Tag::default());
+    index.pages_mut().publish(payload.root.page, pager::Tag::default());
     let mut checkpoint = index.pages_mut().begin_checkpoint(&payload.encode());
     while let Some((token, op)) = checkpoint.poll() {
         let outcome = disk.run(op);

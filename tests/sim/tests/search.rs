@@ -11,8 +11,8 @@ use bytes::Bytes;
 use engine::disk::pcg::Pcg;
 use engine::request::CompareResult;
 use sim::call::{Compare, Keys, Kv, Op, Range, Reply, Request, Target, Txn};
+use sim::checker::Judge;
 use sim::dump::Dump;
-use sim::judge::Judge;
 use sim::model::Change;
 
 const HISTORIES: u64 = 20_000;

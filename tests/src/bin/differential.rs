@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use kontiki_tests::differential::{Rows, run_cases, run_generated};
-use kontiki_tests::server::Binary;
+use kontiki_tests::harness::server::Binary;
 
 const USAGE: &str = "\
 usage: differential [cases|generated|slow] [options]     (cases and generated when none is named)

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::network::{self, Network};
+use kontiki_tests::harness::network::{self, Network};
+use kontiki_tests::harness::server::Binary;
 use kontiki_tests::process::{
-    Failure, cgroup, cluster, copies, distance, flags, floods, founding, h2spec, hostile, kill9, kubernetes,
-    leases, lists, memory, ports, power, race, reclaim, refused, snapshot, soak, stall, start, starved,
-    strangers, tls, watch,
+    Failure, bootstrap, cgroup, cluster, copies, flags, floods, foreign_peers, h2spec, hostile, kill9,
+    kubernetes, leases, lists, memory, no_io_uring, peer_latency, ports, power, race, reclaim,
+    resource_limits, snapshot, soak, stall, start, tls, watch,
 };
-use kontiki_tests::server::Binary;
 
 /// What there is to check.
 const CHECKS: [&str; 27] = [
@@ -101,7 +101,7 @@ struct Options {
 fn main() -> ExitCode {
     let arguments = std::env::args().skip(1).collect::<Vec<_>>();
     let launched = match arguments.split_first().map(|(first, rest)| (first.as_str(), rest)) {
-        Some((refused::LAUNCHER, rest)) => Some(refused::refuse_and_exec(rest)),
+        Some((no_io_uring::LAUNCHER, rest)) => Some(no_io_uring::refuse_and_exec(rest)),
         Some((memory::LAUNCHER, rest)) => Some(memory::enter_and_exec(rest)),
         Some((lists::READERS, rest)) => match lists::read_apart(rest) {
             None => return ExitCode::SUCCESS,
@@ -156,12 +156,13 @@ fn main() -> ExitCode {
             };
             cluster::run(&subject, network, options.only.as_deref(), size)
         }),
-        "distance" => {
-            distance::run(&subject, if options.full { distance::Size::LONG } else { distance::Size::SHORT })
-        }
-        "founding" => founding::run(&subject),
-        "strangers" => strangers::run(&subject, count(STRANGERS), seed),
-        "starved" => starved::run(&subject, count(CROWDED_MIB)),
+        "distance" => peer_latency::run(
+            &subject,
+            if options.full { peer_latency::Size::LONG } else { peer_latency::Size::SHORT },
+        ),
+        "founding" => bootstrap::run(&subject),
+        "strangers" => foreign_peers::run(&subject, count(STRANGERS), seed),
+        "starved" => resource_limits::run(&subject, count(CROWDED_MIB)),
         "kill9" => kill9::run(&subject, count(KILLS), seed),
         "copies" => copies::run(&subject, count(COPIES), seed),
         "power" => power::run(&subject, count(IMAGES), seed),
@@ -177,7 +178,7 @@ fn main() -> ExitCode {
         "kubernetes" => kubernetes::run(&subject),
         "ports" => ports::run(&subject),
         "tls" => tls::run(&subject, options.full, options.etcd),
-        "refused" => refused::run(&subject),
+        "refused" => no_io_uring::run(&subject),
         "race" => race::run(&subject, count(TRANSACTIONS)),
         "reclaim" => reclaim::run(&subject, count(KEYS)),
         "lists" => lists::run(&subject, if options.full { lists::Size::LONG } else { lists::Size::SHORT }),

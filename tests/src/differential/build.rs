@@ -1,6 +1,6 @@
 //! Requests in few words; options by struct update: `RangeRequest { limit: 2, ..range("a", "z") }`.
 
-use crate::proto::etcdserverpb as pb;
+use crate::harness::proto::etcdserverpb as pb;
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;

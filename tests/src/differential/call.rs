@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::proto::etcdserverpb as pb;
-use crate::proto::grpc::health::v1 as health;
-use crate::proto::{v3electionpb as election, v3lockpb as lock};
-use crate::wire::{Answer, End, Request, Status, messages};
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::proto::grpc::health::v1 as health;
+use crate::harness::proto::{v3electionpb as election, v3lockpb as lock};
+use crate::harness::wire::{Answer, End, Request, Status, messages};
 
 use super::ties::settle_ties;
 
@@ -306,7 +306,7 @@ impl RawOutcome {
     pub fn read(path: &str, answer: Answer, names: &mut Names) -> RawOutcome {
         let Answer { mut blocks, shape, end, .. } = answer;
         let replies = messages(&answer.body).ok().and_then(|messages| {
-            let reply = |message: crate::wire::Message| {
+            let reply = |message: crate::harness::wire::Message| {
                 let mut reply = Reply::of_path(path, &message.bytes)?;
                 names.apply(&mut reply);
                 Some((message.compressed, reply))

@@ -1,8 +1,8 @@
 //! Calls from a seed: a small key space, so that they meet, and the store's revisions as the reference tells them,
 //! so that old, compacted and future revisions are all asked for.
 
-use crate::proto::etcdserverpb as pb;
-use crate::random::Random;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::random::Random;
 
 use pb::compare::TargetUnion;
 use pb::{CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use crate::wire::ANSWER_MAX;
+use crate::harness::wire::ANSWER_MAX;
 
 /// An answer.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::proto::etcdserverpb::MemberAddRequest;
-use crate::server::{Binary, Server, Site, StartError};
-use crate::wire::{Answer, Conn, Request};
+use crate::harness::proto::etcdserverpb::MemberAddRequest;
+use crate::harness::server::{Binary, Server, Site, StartError};
+use crate::harness::wire::{Answer, Conn, Request};
 
 use super::call::{Call, Names, Outcome, RawOutcome};
 use super::http1::{HttpAnswer, http1, http1_with};
@@ -106,7 +106,10 @@ impl Side {
         }
         let result = self.conn.exchange(request);
         self.hung = matches!(&result, Err(error) if is_timeout(error.kind()));
-        if !matches!(&result, Ok(Answer { end: crate::wire::End::Stream | crate::wire::End::Reset(_), .. })) {
+        if !matches!(
+            &result,
+            Ok(Answer { end: crate::harness::wire::End::Stream | crate::harness::wire::End::Reset(_), .. })
+        ) {
             // Whatever broke it, the next call deserves a connection of its own.
             self.conn = Conn::open(self.client())?;
         }

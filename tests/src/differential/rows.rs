@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use serde::Deserialize;
 
-use crate::scratch::workspace;
+use crate::harness::scratch::workspace;
 
 /// One fact.
 #[derive(Clone, Debug, Deserialize)]

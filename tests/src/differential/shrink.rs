@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::server::{Binary, StartError};
+use crate::harness::server::{Binary, StartError};
 
 use super::call::{Call, Outcome};
 use super::generate::Generator;

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 
-use crate::proto::etcdserverpb as pb;
-use crate::proto::mvccpb::KeyValue;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::proto::mvccpb::KeyValue;
 
 use pb::range_request::SortTarget;
 use pb::request_op::Request as Op;

@@ -3,9 +3,9 @@
 use std::io;
 use std::time::Duration;
 
-use crate::proto::etcdserverpb as pb;
-use crate::watch::Watch;
-use crate::wire::End;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::watch::Watch;
+use crate::harness::wire::End;
 use pb::watch_request::RequestUnion;
 
 use super::call::{Call, Outcome, Reply};

@@ -5,12 +5,12 @@
 
 use std::net::SocketAddr;
 
-use crate::client::Client;
 use crate::differential::build::get;
-use crate::proto::etcdserverpb as pb;
-use crate::random::Random;
-use crate::server::{Binary, Server};
-use crate::wire::StreamId;
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::random::Random;
+use crate::harness::server::{Binary, Server};
+use crate::harness::wire::StreamId;
 
 use super::memory::{MemoryGroup, resident_bytes};
 use super::{Failure, Verdict, ensure};

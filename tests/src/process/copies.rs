@@ -5,12 +5,12 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use crate::client::Client;
 use crate::differential::build::range;
-use crate::proto::etcdserverpb as pb;
-use crate::random::Random;
-use crate::scratch::Scratch;
-use crate::server::{Binary, Server, Site};
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::random::Random;
+use crate::harness::scratch::Scratch;
+use crate::harness::server::{Binary, Server, Site};
 
 use super::load::{Acknowledged, Load, Written};
 use super::model::Model;

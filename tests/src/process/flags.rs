@@ -5,9 +5,9 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::client::Client;
 use crate::differential::build::get;
-use crate::server::{Binary, STOP_MAX, Server, Site};
+use crate::harness::client::Client;
+use crate::harness::server::{Binary, STOP_MAX, Server, Site};
 
 use super::{Failure, Verdict, answered, ensure};
 

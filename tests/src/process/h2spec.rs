@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::scratch::workspace;
-use crate::server::{Binary, Server};
+use crate::harness::scratch::workspace;
+use crate::harness::server::{Binary, Server};
 
 use super::{Failure, Verdict, ensure};
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::client::Client;
 use crate::differential::build::{del_range, get, op, put, txn};
-use crate::proto::etcdserverpb as pb;
-use crate::server::{Binary, Server};
-use crate::wire::{Conn, End, Request};
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::server::{Binary, Server};
+use crate::harness::wire::{Conn, End, Request};
 
 use super::{Failure, Verdict, answered, ensure};
 

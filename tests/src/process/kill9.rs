@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::Duration;
 
-use crate::client::Client;
 use crate::differential::build::range;
-use crate::proto::etcdserverpb as pb;
-use crate::random::Random;
-use crate::server::{Binary, Server, Site};
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::random::Random;
+use crate::harness::server::{Binary, Server, Site};
 
 use super::load::{Acknowledged, Load, Write, Written};
 use super::model::Model;

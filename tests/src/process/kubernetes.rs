@@ -13,9 +13,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use crate::client::Client;
-use crate::scratch::free_ports;
-use crate::server::{Binary, START_MAX, STOP_MAX, Server, Site};
+use crate::harness::client::Client;
+use crate::harness::scratch::free_ports;
+use crate::harness::server::{Binary, START_MAX, STOP_MAX, Server, Site};
 
 use super::{Failure, Verdict, ensure};
 

@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 
-use crate::client::Client;
 use crate::differential::build::range;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::mvccpb::event::EventType;
-use crate::random::Random;
-use crate::server::{Binary, Server};
-use crate::watch::{Watch, watch_range};
-use crate::wire::StreamId;
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::proto::mvccpb::event::EventType;
+use crate::harness::random::Random;
+use crate::harness::server::{Binary, Server};
+use crate::harness::watch::{Watch, watch_range};
+use crate::harness::wire::StreamId;
 
 use super::times::Times;
 use super::{Failure, Verdict, ensure};
@@ -254,7 +254,7 @@ impl Worker {
 /// A renewal that takes longer comes too late in any case.
 const RENEWED_WITHIN: Duration = Duration::from_secs(10);
 
-fn answered<R>(reply: crate::client::Reply<R>, what: &str) -> Result<R, Failure> {
+fn answered<R>(reply: crate::harness::client::Reply<R>, what: &str) -> Result<R, Failure> {
     reply?.map_err(|status| Failure::Wrong(format!("{what}: {status:?}")))
 }
 

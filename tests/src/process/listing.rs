@@ -4,10 +4,10 @@
 
 use prost::Message;
 
-use crate::client::Client;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::mvccpb::KeyValue;
-use crate::wire::Request;
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::proto::mvccpb::KeyValue;
+use crate::harness::wire::Request;
 
 use super::{Failure, ensure};
 

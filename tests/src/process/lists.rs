@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::client::Client;
 use crate::differential::build::{op, put};
-use crate::elsewhere::{Away, Quota, hearing_at_once, work_elsewhere};
-use crate::proto::etcdserverpb as pb;
-use crate::proto::mvccpb::KeyValue;
-use crate::random::Random;
-use crate::server::{Binary, Server};
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::proto::mvccpb::KeyValue;
+use crate::harness::random::Random;
+use crate::harness::remote_clients::{Away, Quota, hearing_at_once, work_elsewhere};
+use crate::harness::server::{Binary, Server};
 
 use super::memory::{MemoryGroup, forget_peak, peak_bytes, resident_bytes};
 use super::reclaim::fill;

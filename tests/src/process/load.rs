@@ -8,10 +8,10 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 
-use crate::client::Client;
 use crate::differential::build::{del, op, put, txn};
-use crate::proto::etcdserverpb as pb;
-use crate::random::Random;
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::random::Random;
 
 use super::model::Change;
 use super::monotonic_ns;
@@ -156,7 +156,7 @@ impl Worker {
 const UNAVAILABLE: i32 = 14;
 
 /// Every write is a transaction, so that puts and deletes share one path.
-fn send(client: &mut Client, write: &Write) -> io::Result<crate::wire::StreamId> {
+fn send(client: &mut Client, write: &Write) -> io::Result<crate::harness::wire::StreamId> {
     let mut request = txn([], [], []);
     request.success = write
         .changes

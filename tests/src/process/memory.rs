@@ -10,7 +10,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::server::Binary;
+use crate::harness::server::Binary;
 
 use super::Failure;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::proto::mvccpb::KeyValue;
+use crate::harness::proto::mvccpb::KeyValue;
 
 /// A change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,9 +5,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use crate::client::Client;
-use crate::scratch::free_ports;
-use crate::server::{Binary, Server, Site};
+use crate::harness::client::Client;
+use crate::harness::scratch::free_ports;
+use crate::harness::server::{Binary, Server, Site};
 
 use super::{Failure, Verdict, ensure};
 

@@ -7,10 +7,10 @@ use std::thread;
 
 use bytes::Bytes;
 
-use crate::client::Client;
 use crate::differential::build::{compare, get, op, put, txn};
-use crate::proto::etcdserverpb as pb;
-use crate::server::{Binary, Server};
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::server::{Binary, Server};
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;

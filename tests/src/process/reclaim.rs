@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::client::Client;
 use crate::differential::build::{del, op, put, txn};
-use crate::proto::etcdserverpb as pb;
-use crate::server::{Binary, Server};
-use crate::wire::StreamId;
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::server::{Binary, Server};
+use crate::harness::wire::StreamId;
 
 use super::times::Times;
 use super::{Failure, Verdict, ensure};

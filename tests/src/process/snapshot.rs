@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::client::Client;
 use crate::differential::build::{del_range, op, put, range, txn};
-use crate::proto::etcdserverpb as pb;
-use crate::scratch::Scratch;
-use crate::server::{Binary, Server, Site};
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::scratch::Scratch;
+use crate::harness::server::{Binary, Server, Site};
 
 use super::times::Times;
 use super::{Failure, Verdict, answered, ensure};

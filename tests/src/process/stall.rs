@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::client::Client;
 use crate::differential::build::{get, op, put, txn};
-use crate::proto::etcdserverpb as pb;
-use crate::server::{Binary, Server};
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::server::{Binary, Server};
 
 use super::times::Times;
 use super::{Failure, Verdict, ensure};

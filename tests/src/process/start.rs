@@ -10,7 +10,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::server::{Binary, START_MAX, Server, Site};
+use crate::harness::server::{Binary, START_MAX, Server, Site};
 
 use super::{Failure, Verdict, ensure};
 

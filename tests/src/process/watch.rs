@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::client::Client;
-use crate::proto::etcdserverpb as pb;
-use crate::server::{Binary, Server};
-use crate::watch::{Watch, watch_key, watch_range};
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::server::{Binary, Server};
+use crate::harness::watch::{Watch, watch_key, watch_range};
 
 use super::{Failure, Verdict, ensure};
 

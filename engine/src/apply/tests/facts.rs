@@ -4,12 +4,12 @@ use bytes::Bytes;
 
 use super::show::Shown;
 use super::world::World;
-use crate::apply::{Applying, read_txn, rights};
+use crate::apply::{Applying, authorize, read_txn};
 use crate::auth::By;
 use crate::auth::tests::enabled;
 use crate::error::ApiError;
 use crate::mvcc::Cold;
-use crate::mvcc::walk::Budget;
+use crate::mvcc::scan::Budget;
 use crate::request::{
     Alarm, AlarmAction, AlarmKind, Compact, Compare, CompareResult, CompareTarget, DeleteRange, Filter,
     KeyRange, LeaseGrant, Op, Put, Range, SortOrder, SortTarget, Txn, Write,
@@ -515,7 +515,7 @@ fn rights_over_the_keys_of_a_lease_cost_the_turn() {
         world.run(&Write::Put(Put { lease, ..put(&format!("x{n}"), "") })).unwrap();
     }
     let (auth, write, mut budget) = (enabled(), Write::Put(Put { lease, ..put("x", "") }), Budget(1000));
-    let verdict = rights::check(&auth, &world.store.view(), By::User("ann", 12), &write, &mut budget);
+    let verdict = authorize::check(&auth, &world.store.view(), By::User("ann", 12), &write, &mut budget);
     assert!(matches!(verdict, Ok(Ok(()))));
     assert_eq!(budget, Budget(900));
 }

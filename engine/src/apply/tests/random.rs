@@ -4,7 +4,6 @@ use super::model::Model;
 use super::show::Shown;
 use super::world::{Reading, World};
 use crate::apply::read_txn;
-use crate::check;
 use crate::error::ApiError;
 use crate::mvcc::index::tests::pages::Random;
 use crate::request::{
@@ -12,6 +11,7 @@ use crate::request::{
     KeyRange, LeaseCheckpoint, LeaseGrant, Op, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, Write,
 };
 use crate::types::LeaseId;
+use crate::validate;
 
 /// Keys and values that requests borrow.
 struct Pool {
@@ -167,7 +167,7 @@ impl<'p> Maker<'p> {
     fn checked_txn(&mut self) -> Txn<'p> {
         loop {
             let txn = self.txn(2);
-            if check::check_txn(&txn, 128).is_ok() {
+            if validate::check_txn(&txn, 128).is_ok() {
                 return txn;
             }
         }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::disk::FileName;
 use crate::mvcc::history::chunk::Table;
-use crate::mvcc::history::resident::Reads;
+use crate::mvcc::history::chunk_cache::Reads;
 use crate::types::{Revision, Seq};
 
 /// What the index keeps about a finished chunk, in a small table keyed by `first_seq`.

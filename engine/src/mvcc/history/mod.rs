@@ -21,7 +21,7 @@ pub mod jump;
 mod records;
 
 // The same on other cores.
-pub mod follow;
+pub mod delta;
 
 // The unit of writing, finding and eviction.
 pub mod chunk;
@@ -33,10 +33,10 @@ pub mod directory;
 pub mod flush;
 
 // Which chunks are in memory.
-pub mod resident;
+pub mod chunk_cache;
 
 // Buffers for the next ones.
-pub mod spare;
+pub mod buffer_pool;
 
 // Records that are on disk only.
 pub mod cold;
@@ -48,10 +48,10 @@ pub mod run;
 pub mod import;
 
 // Files in use, and files that may go.
-mod shelf;
+mod segments;
 
 // What reclaim asks of the history.
-mod moving;
+mod rewrite;
 
 use std::sync::Arc;
 
@@ -60,21 +60,21 @@ use bytes::Bytes;
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Owner, Token};
 use crate::mvcc::Cold;
 use crate::types::{Revision, Seq};
+use buffer_pool::Spare;
 use chunk::{Active, Table};
+use chunk_cache::Residence;
 use cold::{Place, Wanted};
+use delta::News;
 use directory::{ChunkInfo, Slot};
 use flush::{Flush, Progress};
-use follow::News;
 use import::Import;
 use jump::Jumps;
-use moving::{Loaded, Moves};
 use record::{Change, NewRecord, Record};
-use resident::Residence;
-use shelf::Shelf;
-use spare::Spare;
+use rewrite::{Loaded, Moves};
+use segments::Shelf;
 
-pub use moving::{Seen, Source};
 pub use records::Records;
+pub use rewrite::{Seen, Source};
 
 /// Sizes, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -143,7 +143,7 @@ pub struct History {
     /// Something that was asked for need not be read any more.
     settled: Vec<Wanted>,
     /// What changed for other cores, if there are any.
-    told: Option<follow::Told>,
+    told: Option<delta::Told>,
 }
 
 impl History {

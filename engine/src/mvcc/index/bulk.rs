@@ -8,7 +8,7 @@ use super::items::Items;
 use super::layout::{CAPACITY, Chain, Child, INNER, LEAF, VALUE_INLINE_MAX, common, stem, tail};
 use super::node::{NewKey, Payload};
 use super::overflow;
-use crate::map::page::WritePages;
+use crate::pager::page::WritePages;
 
 /// Room left in each page, in bytes.
 const SPARE: usize = CAPACITY / 10;

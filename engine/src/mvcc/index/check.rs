@@ -10,7 +10,7 @@ use super::node::Node;
 use super::overflow::Chunks;
 use super::read::{TWICE, open};
 use super::{Error, Root};
-use crate::map::page::{PageNo, ReadPages};
+use crate::pager::page::{PageNo, ReadPages};
 
 /// What a whole tree is made of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

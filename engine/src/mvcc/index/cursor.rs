@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use super::node::Node;
 use super::read::{Path, Step, found, open};
 use super::{Error, Root, overflow};
-use crate::map::page::{PageNo, ReadPages};
+use crate::pager::page::{PageNo, ReadPages};
 
 /// Where a cursor starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

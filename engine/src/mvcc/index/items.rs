@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::Error;
 use super::layout::{CAPACITY, Chain, Child, INNER, PREFIX_MAX, common};
 use super::node::{self, NewKey, Node, Payload};
-use crate::map::page::Page;
+use crate::pager::page::Page;
 
 /// Entries in key order, with whole stems, so that a page made of them has the longest prefix they allow.
 #[derive(Default)]

@@ -42,7 +42,7 @@
 //!
 //! Versions: 1, the first.
 
-use crate::map::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
+use crate::pager::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
 
 /// Value of the format byte.
 pub(super) const FORMAT_VERSION: u8 = 1;

@@ -10,7 +10,7 @@ use super::node::{self, NewKey, Node, Payload};
 use super::read::{Path, TWICE, open};
 use super::write::{own, resident};
 use super::{Error, Root, overflow};
-use crate::map::page::{PageNo, ReadPages, WritePages};
+use crate::pager::page::{PageNo, ReadPages, WritePages};
 
 /// Merges the pages of `path` that became too empty, from the leaf up.
 pub(super) fn rebalance<W: WritePages>(pages: &mut W, root: &mut Root, mut path: Path) -> Result<(), Error> {

@@ -17,7 +17,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use crate::map::page::{Miss, PageNo, ReadPages, WritePages};
+use crate::pager::page::{Miss, PageNo, ReadPages, WritePages};
 use crate::request::{KeyRange, RangeEnd};
 use crate::seeded::{self, Bug};
 

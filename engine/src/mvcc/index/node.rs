@@ -13,7 +13,7 @@ use super::layout::{
     STEM_LONG, head, set_u16, slot_at, stem, tail, u16_at,
 };
 use super::overflow;
-use crate::map::page::{PAGE_SIZE, Page, PageNo, ReadPages};
+use crate::pager::page::{PAGE_SIZE, Page, PageNo, ReadPages};
 
 const CACHE_LINE: usize = 64;
 

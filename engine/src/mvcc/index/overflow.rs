@@ -10,7 +10,7 @@ use super::layout::{
     CHAIN_MAX, CHUNK, CHUNK_DATA, CHUNK_LEN, CHUNK_NEXT, Chain, FORMAT, FORMAT_VERSION, KIND, OVERFLOW,
     set_u16, u16_at,
 };
-use crate::map::page::{PageNo, ReadPages, WritePages};
+use crate::pager::page::{PageNo, ReadPages, WritePages};
 
 /// Walks the parts of a chain in order.
 pub(super) struct Chunks<'a, R> {

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use super::layout::HEIGHT_MAX;
 use super::node::{Node, Payload};
 use super::{Error, Root, overflow};
-use crate::map::page::{PageNo, ReadPages};
+use crate::pager::page::{PageNo, ReadPages};
 
 /// An entry that was found.
 #[derive(Clone, Debug, PartialEq, Eq)]

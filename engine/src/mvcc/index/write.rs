@@ -11,7 +11,7 @@ use super::layout::{CHAIN, Chain, Child, INNER, LEAF, SLOT, VALUE_INLINE_MAX, co
 use super::node::{self, NewKey, Node, Payload};
 use super::read::{Path, Step, open, walk};
 use super::{Error, Root, items::Items, merge, overflow};
-use crate::map::page::{PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
+use crate::pager::page::{PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 
 /// What there was at a key before it was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! Dead records, by scanning what was written since the last floor.
 
 use super::{Reclaim, Spend};
-use crate::map::page::WritePages;
 use crate::mvcc::Cold;
 use crate::mvcc::history::{History, Seen};
 use crate::mvcc::index::Index;
+use crate::pager::page::WritePages;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 

@@ -31,11 +31,11 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use crate::map::page::WritePages;
 use crate::mvcc::Cold;
 use crate::mvcc::history::History;
 use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
+use crate::pager::page::WritePages;
 use crate::types::{Revision, Seq};
 use mark::Scan;
 use rewrite::Rewrite;

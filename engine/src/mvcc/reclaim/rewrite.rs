@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::{Spend, mark};
-use crate::map::page::WritePages;
 use crate::mvcc::Cold;
 use crate::mvcc::history::chunk::Packed;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::record::Record;
 use crate::mvcc::history::{History, Source};
 use crate::mvcc::index::Index;
+use crate::pager::page::WritePages;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 

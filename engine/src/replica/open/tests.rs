@@ -3,8 +3,8 @@
 use super::*;
 use crate::disk::Op;
 use crate::disk::mem::MemDisk;
-use crate::replica::alone::make_alone;
-use crate::transfer::{Head, Piece};
+use crate::replica::force_new_cluster::make_alone;
+use crate::snapshot::transfer::{Head, Piece};
 use crate::types::{Member, Revision, Seq};
 
 /// A member that has served, and a history file that its checkpoint does not name.

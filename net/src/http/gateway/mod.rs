@@ -18,7 +18,7 @@ use futures_io::{AsyncRead, AsyncWrite};
 use hyper::body::Body;
 
 use super::endpoints::Response;
-use crate::grpc::asking::Asking;
+use crate::grpc::client_call::Asking;
 use crate::grpc::{Code, Status};
 use json::Method;
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use engine::disk::pcg::Pcg;
-use engine::members::MemberChange;
+use engine::membership::MemberChange;
 use engine::types::Member;
 
 use crate::world::members::member_of;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{Event, Inside, Member, Node, Stop, World};
 use crate::call::{Reply, Request};
-use crate::goals::Goal;
-use crate::judge::says_nothing;
+use crate::checker::says_nothing;
+use crate::coverage::Goal;
 use crate::serve::Served;
 
 /// Longest rest of a client: longer than some leases.

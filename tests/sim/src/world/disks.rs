@@ -15,8 +15,8 @@ use engine::request::{Alarm, AlarmAction, AlarmKind, Write};
 
 use super::{Stop, World};
 use crate::call::MEMBER;
-use crate::faults::rot::{self, Zone};
-use crate::goals::Goal;
+use crate::coverage::Goal;
+use crate::faults::bit_rot::{self, Zone};
 
 /// Alarms that members raise again after their disks have room.
 const ALARMS_MAX: u32 = 100;
@@ -75,8 +75,8 @@ impl World {
     pub fn rot_log(&mut self) {
         assert!(!self.is_running(), "files rot while nobody writes them");
         for nth in 0..PLACES_MAX {
-            let Some(place) = rot::pick_bit(self, Zone::Log, nth) else { return };
-            if !rot::is_in_window(self.disk_mut(), place.0, place.1) {
+            let Some(place) = bit_rot::pick_bit(self, Zone::Log, nth) else { return };
+            if !bit_rot::is_in_window(self.disk_mut(), place.0, place.1) {
                 self.nodes[self.at].trouble.rot = Rot::Log;
                 return self.flip(place);
             }
@@ -102,7 +102,7 @@ impl World {
     pub fn rot_store(&mut self, zone: Zone, nth: u64) {
         assert!(!self.is_running(), "files rot while nobody writes them");
         self.nodes[self.at].trouble.rot = Rot::Store;
-        if let Some(place) = rot::pick_bit(self, zone, nth) {
+        if let Some(place) = bit_rot::pick_bit(self, zone, nth) {
             self.flip(place);
         }
     }

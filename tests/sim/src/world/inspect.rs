@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use engine::map;
 use engine::mvcc::Cold;
 use engine::mvcc::hash::{HashTask, KvHash};
 use engine::mvcc::index::{self, IndexView, Root};
 use engine::mvcc::range::{Progress, RangeTask};
-use engine::mvcc::walk::Budget;
+use engine::mvcc::scan::Budget;
+use engine::pager;
 use engine::replica::ReadStart;
 use engine::request::KeyRange;
 use engine::response::Response;
@@ -244,7 +244,7 @@ impl World {
 }
 
 /// All keys of a pinned version, with the records that the index names.
-fn pinned_keys(guard: &map::Guard<'_>) -> Result<Vec<(Vec<u8>, u64)>, index::Error> {
+fn pinned_keys(guard: &pager::Guard<'_>) -> Result<Vec<(Vec<u8>, u64)>, index::Error> {
     let version = guard.version();
     let Some(page) = version.root.filter(|_| version.tag[0] > 0) else { return Ok(Vec::new()) };
     let [height, live, entries, ..] = version.tag;

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use engine::apply::Answer;
-use engine::members::MemberChange;
+use engine::membership::MemberChange;
 use engine::replica::{CallId, Config, Replica};
 use engine::types::Member;
 use raft::MemberId;
 
 use super::{Node, Stop, World};
 use crate::call::MEMBER;
+use crate::checker::says_nothing;
 use crate::clock::Clock;
-use crate::judge::says_nothing;
 use crate::watching::Watching;
 
 /// Calls from here up are changes of members.

@@ -1,7 +1,7 @@
 //! kv.md sections 9 and 10: the quota and the alarms.
 
-use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, StatusRequest};
+use crate::harness::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::harness::proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, StatusRequest};
 
 use super::super::build::{compact, del, del_range, get, op, put, txn};
 use super::super::call::{OWN_ID, Outcome};

@@ -1,8 +1,9 @@
 //! auth.md. The first cases prepare what the later ones use: `root`, and `ann`, who may read `a` to `c`, write `b` and do
 //! everything from `x` on.
 
-use crate::proto::authpb::{Permission, UserAddOptions, permission::Type};
-use crate::proto::etcdserverpb::{
+use crate::harness::proto::authpb::permission::Type;
+use crate::harness::proto::authpb::{Permission, UserAddOptions};
+use crate::harness::proto::etcdserverpb::{
     AlarmRequest, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
     AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthRoleRevokePermissionRequest,
     AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
@@ -15,7 +16,7 @@ use crate::proto::etcdserverpb::{
 use super::super::build::{compact, compare, del, get, hash_kv, op, put, range, txn};
 use super::super::pair::Pair;
 use super::{Case, INVALID, PRECONDITION, UNAUTHENTICATED, UNKNOWN};
-use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::harness::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 const NOBODY: &str = "etcdserver: user name is empty";
 const NO_USER: &str = "etcdserver: user name not found";
@@ -218,7 +219,7 @@ fn rights(p: &mut Pair, user: Option<&str>) {
     p.call(AuthRoleListRequest {});
     p.call(add_role("more"));
     p.call(change_password("bob", "x"));
-    p.call(crate::proto::grpc::health::v1::HealthCheckRequest::default());
+    p.call(crate::harness::proto::grpc::health::v1::HealthCheckRequest::default());
 }
 
 fn add_user(name: &str, password: &str) -> AuthUserAddRequest {

@@ -1,6 +1,6 @@
 //! kv.md section 7: compaction.
 
-use crate::proto::etcdserverpb::{CompactionRequest, RangeRequest};
+use crate::harness::proto::etcdserverpb::{CompactionRequest, RangeRequest};
 
 use super::super::build::{compact, del, get, op, put, range, txn};
 use super::{COMPACTED, Case, FUTURE, OUT_OF_RANGE};

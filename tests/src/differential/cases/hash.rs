@@ -1,6 +1,6 @@
 //! kv.md section 12: HashKV. The cases stand in order: each hash is of everything that was written before.
 
-use crate::proto::etcdserverpb::CompactionRequest;
+use crate::harness::proto::etcdserverpb::CompactionRequest;
 
 use super::super::build::{del, del_range, hash_kv, op, put, txn};
 use super::super::pair::Pair;

@@ -1,6 +1,6 @@
 //! kv.md section 11: which response carries which header, and the shape of the maintenance answers.
 
-use crate::proto::etcdserverpb::{DefragmentRequest, MemberListRequest, StatusRequest};
+use crate::harness::proto::etcdserverpb::{DefragmentRequest, MemberListRequest, StatusRequest};
 
 use super::super::build::{compact, del, get, put, txn};
 use super::Case;

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, Compare, alarm_request::AlarmAction};
-use crate::proto::etcdserverpb::{
+use crate::harness::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::harness::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::harness::proto::etcdserverpb::{AlarmRequest, AlarmType, Compare};
+use crate::harness::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-    PutRequest, RangeRequest, compare::CompareResult, compare::CompareTarget, compare::TargetUnion,
+    PutRequest, RangeRequest,
 };
-use crate::wire::{Request, frame_message};
+use crate::harness::wire::{Request, frame_message};
 
 use super::super::build::{del, get, op, put, range, txn};
 use super::super::call::{OWN_ID, Outcome, Reply};

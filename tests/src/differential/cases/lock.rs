@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use crate::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
-use crate::proto::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest};
-use crate::proto::v3lockpb::{LockRequest, UnlockRequest};
-use crate::wire::End;
+use crate::harness::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use crate::harness::proto::v3electionpb::{
+    CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
+};
+use crate::harness::proto::v3lockpb::{LockRequest, UnlockRequest};
+use crate::harness::wire::End;
 
 use super::super::build::range;
 use super::super::call::{Call, Names, Outcome, RawBody, Reply};

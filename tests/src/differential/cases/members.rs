@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::thread::{self, sleep};
 use std::time::Duration;
 
-use crate::proto::etcdserverpb::{
+use crate::harness::proto::etcdserverpb::{
     AlarmRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
     MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
     MoveLeaderRequest, RangeRequest, StatusRequest,
 };
 
-use crate::wire::{Conn, Request, Status};
+use crate::harness::wire::{Conn, Request, Status};
 
 use super::super::build::{get, hash_kv, put};
 use super::super::call::{ADDED_ID, Call, OWN_ID};

@@ -1,6 +1,6 @@
 //! kv.md sections 4 and 5: Put and DeleteRange.
 
-use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use crate::harness::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 
 use super::super::build::{del, del_range, get, op, put, range, txn};
 use super::{Case, INVALID, NOT_FOUND};

@@ -1,7 +1,7 @@
 //! kv.md sections 1 to 3: the store's model, ranges, and every option of Range.
 
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::harness::proto::etcdserverpb::RangeRequest;
+use crate::harness::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use super::super::build::{compact, del, get, put, range};
 use super::super::pair::Pair;

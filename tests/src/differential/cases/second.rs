@@ -1,6 +1,6 @@
 //! lease.md and cluster.md section 2: what a member answers that does not lead, first as a learner, then as a follower.
 
-use crate::proto::etcdserverpb::{
+use crate::harness::proto::etcdserverpb::{
     AlarmRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, MemberListRequest, MemberPromoteRequest, MoveLeaderRequest, PutRequest,
     RangeRequest, StatusRequest,

@@ -1,8 +1,8 @@
 //! errors.md sections 1, 8 and 9: request shapes, sizes, metadata, and which check comes first.
 
-use crate::proto::etcdserverpb::{PutRequest, RangeRequest};
-use crate::proto::grpc::health::v1::HealthCheckRequest;
-use crate::wire::Request;
+use crate::harness::proto::etcdserverpb::{PutRequest, RangeRequest};
+use crate::harness::proto::grpc::health::v1::HealthCheckRequest;
+use crate::harness::wire::Request;
 
 use super::super::build::{del, get, op, put, range, txn};
 use super::super::call::{Call, Names};

@@ -6,8 +6,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::proto::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, RangeRequest};
-use crate::wire::{ANSWER_MAX, Frame, FrameKind, PREFACE};
+use crate::harness::proto::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, RangeRequest};
+use crate::harness::wire::{ANSWER_MAX, Frame, FrameKind, PREFACE};
 
 use super::super::build::{compact, get, put};
 use super::super::call::{Outcome, Reply};

@@ -1,7 +1,7 @@
 //! kv.md section 6: transactions.
 
-use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp};
+use crate::harness::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::harness::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp};
 
 use super::super::build::{compact, compare, del, del_range, get, op, put, range, txn};
 use super::super::pair::Pair;

@@ -1,7 +1,7 @@
 //! watch.md: the Watch stream.
 
-use crate::proto::etcdserverpb as pb;
-use crate::watch::{watch_key, watch_range};
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::watch::{watch_key, watch_range};
 use pb::WatchCreateRequest as Create;
 
 use super::super::build::{compact, del, del_range, op, put, txn};

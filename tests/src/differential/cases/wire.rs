@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::wire::{Request, compress, frame_message};
+use crate::harness::wire::{Request, compress, frame_message};
 
 use super::super::build::{get, put};
 use super::super::call::{Call, Names, RawBody, RawOutcome};

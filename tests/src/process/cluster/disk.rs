@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
-use crate::network::run;
+use crate::harness::network::run;
 
 /// Room for a log, its next file, the store, another one's state on its way, and what is made of that.
 const SIZE_BYTES: u64 = 1 << 30;

@@ -3,11 +3,11 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::client::Client;
-use crate::cluster::Cluster;
+use crate::harness::client::Client;
+use crate::harness::cluster::Cluster;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::server::Process;
 use crate::process::{Failure, answered, ensure, wait_until};
-use crate::proto::etcdserverpb as pb;
-use crate::server::Process;
 
 use super::clocks::Clocks;
 use super::disk::Disk;

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::client::Client;
 use crate::differential::build::{compare, del, get, op, put, range, txn};
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::proto::mvccpb::KeyValue;
+use crate::harness::random::Random;
 use crate::process::model::Change;
 use crate::process::monotonic_ns;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::mvccpb::KeyValue;
-use crate::random::Random;
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;
@@ -331,7 +331,7 @@ fn revision(header: Option<&pb::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-fn answered<R>(reply: crate::client::Reply<R>) -> Result<R, Failed> {
+fn answered<R>(reply: crate::harness::client::Reply<R>) -> Result<R, Failed> {
     match reply {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(status)) if EXPLAINED.contains(&status.code) || status.message == STOPPED => {

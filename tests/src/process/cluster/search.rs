@@ -9,10 +9,10 @@ use std::process::{Command, Stdio};
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::proto::mvccpb::KeyValue;
-use crate::scratch::workspace;
+use crate::harness::proto::mvccpb::KeyValue;
+use crate::harness::scratch::workspace;
 
-use super::judge::History;
+use super::checker::History;
 use super::load::{Ask, Call};
 
 /// What porcupine reads.

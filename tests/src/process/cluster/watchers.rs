@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::watch::{Watch, watch_range};
 use crate::process::{Failure, ensure};
-use crate::proto::etcdserverpb as pb;
-use crate::watch::{Watch, watch_range};
 
-use super::judge::History;
+use super::checker::History;
 use super::load::{PREFIX, PREFIX_END};
 
 /// How long a response is waited for before the watcher asks for news of progress.

@@ -7,8 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::client::Client;
-use crate::wire::{Frame, FrameKind, PREFACE, Request, compress, flag, frame_message, header_frames};
+use crate::harness::client::Client;
+use crate::harness::wire::{
+    Frame, FrameKind, PREFACE, Request, compress, flag, frame_message, header_frames,
+};
 
 /// A kind of client.
 pub struct Attack {

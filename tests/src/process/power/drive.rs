@@ -13,7 +13,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::random::Random;
+use crate::harness::random::Random;
 
 use super::recording::{Event, Op, What};
 

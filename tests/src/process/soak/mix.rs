@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::client::Client;
 use crate::differential::build::{compact, compare, del, get, op, put, range, txn};
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::random::Random;
 use crate::process::{Failure, ensure, listing};
-use crate::proto::etcdserverpb as pb;
-use crate::random::Random;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;
 

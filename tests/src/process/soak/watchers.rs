@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::client::Client;
 use crate::differential::build::get;
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::proto::mvccpb::event::EventType;
+use crate::harness::watch::{Watch, watch_key, watch_range};
 use crate::process::{Failure, ensure};
-use crate::proto::etcdserverpb as pb;
-use crate::proto::mvccpb::event::EventType;
-use crate::watch::{Watch, watch_key, watch_range};
 use pb::watch_request::RequestUnion;
 
 use super::Shared;

@@ -6,12 +6,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::{Failure, Rig, ensure, succeeds};
-use crate::certificates;
-use crate::client::Client;
-use crate::elsewhere::{Away, hearing_at_once};
+use crate::harness::certificates;
+use crate::harness::client::Client;
+use crate::harness::remote_clients::{Away, hearing_at_once};
+use crate::harness::secure::{Secure, connect_from};
+use crate::harness::server::Binary;
 use crate::process::times::Times;
-use crate::secure::{Secure, connect_from};
-use crate::server::Binary;
 
 /// Callers that say nothing, or half a word.
 const SILENT: usize = 300;

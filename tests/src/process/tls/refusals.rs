@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{Failure, Rig, ensure, succeeds};
-use crate::certificates::{self, Authority, Issued};
-use crate::secure::{Secure, connect_from};
-use crate::server::Binary;
+use crate::harness::certificates::{self, Authority, Issued};
+use crate::harness::secure::{Secure, connect_from};
+use crate::harness::server::Binary;
 
 const SAID_MAX: Duration = Duration::from_secs(5);
 const REJECTED: &str = "rejected connection on ";
@@ -90,7 +90,7 @@ fn hello_of_old(minor: u8) -> Vec<u8> {
 
 /// At the peer port a certificate must also have the allowed name, and the address that its owner calls from.
 pub(super) fn of_members(binary: &Binary) -> Result<String, Failure> {
-    let [port] = crate::scratch::free_ports()?;
+    let [port] = crate::harness::scratch::free_ports()?;
     let rig = Rig::start(binary, |dir, _| {
         vec![
             format!("--listen-peer-urls=https://127.0.0.1:{port}"),
@@ -132,7 +132,7 @@ fn says(rig: &Rig, source: IpAddr, why: &str) -> Result<(), Failure> {
 /// its own.
 pub(super) fn ghsa_3wh4_j44w_pg92(binary: &Binary) -> Result<String, Failure> {
     let revoked = std::cell::RefCell::new(None);
-    let [http] = crate::scratch::free_ports()?;
+    let [http] = crate::harness::scratch::free_ports()?;
     let rig = Rig::start(binary, |dir, authority| {
         let issued = authority.issue("revoked", &["client.test"]);
         std::fs::write(dir.join("crl"), authority.revoke(&[&issued])).expect("the directory is ours");

@@ -8,9 +8,9 @@ use std::time::Duration;
 use rustls::ClientConfig;
 
 use super::{Failure, Rig, ensure, wait_until};
-use crate::certificates::{self, Authority};
-use crate::secure::Secure;
-use crate::server::Binary;
+use crate::harness::certificates::{self, Authority};
+use crate::harness::secure::Secure;
+use crate::harness::server::Binary;
 
 /// New files hold within this.
 const EFFECTIVE_MAX: Duration = Duration::from_secs(1);

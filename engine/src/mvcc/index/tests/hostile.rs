@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use super::pages::TestPages;
 use super::{Cursor, Error, From, Root, check, count, get, key_of, put, remove, value_of};
-use crate::map::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
 use crate::mvcc::index::layout::{FORMAT, FORMAT_VERSION, INNER, KIND, LEAF};
+use crate::pager::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
 
 /// A tree of at least three levels, published.
 fn tree() -> (TestPages, Root) {

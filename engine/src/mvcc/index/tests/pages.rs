@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use crate::map::page::{Miss, PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
+use crate::pager::page::{Miss, PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 
 /// Splitmix64: enough for tests, and the same everywhere.
 pub struct Random(pub u64);

@@ -1,0 +1,336 @@
+//! A database file of etcd, page by page: a snapshot, or a copy of `member/snap/db`.
+//!
+//! Nothing in it is believed. Every position is looked up before it is followed, and whoever passes more pages than there
+//! are has met one twice and gives up.
+
+use std::io;
+
+use sha2::{Digest, Sha256};
+
+use super::contents::Rows;
+use super::image::DIGEST;
+use super::layout::{BUCKET, ELEMENT, FIRST_PAGE, HEADER, Kind, Meta, PAGE_SIZES, u16_at, u32_at, u64_at};
+use crate::disk::DiskError;
+use crate::mvcc::index::layout::CHAIN_MAX;
+
+/// Fills a buffer with the file's bytes from an offset on.
+pub type ReadAt<'a> = &'a dyn Fn(&mut [u8], u64) -> io::Result<()>;
+
+/// Levels of a tree. One of 2^63 bytes has fewer.
+const DEPTH_MAX: u32 = 64;
+
+/// Bytes of a row: no index takes longer keys, and no server such requests.
+const ROW_LEN_MAX: usize = CHAIN_MAX - 64;
+
+/// Bytes that are hashed at once.
+const HASHED_AT_ONCE: usize = 1 << 20;
+
+/// Why a file cannot be restored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Error {
+    /// It cannot be read.
+    Disk(DiskError),
+    /// It ends without a hash.
+    NoHash,
+    /// Its hash is of something else.
+    Hash {
+        /// What it says.
+        expected: [u8; DIGEST],
+        /// What it should say.
+        found: [u8; DIGEST],
+    },
+    /// What it holds makes no sense.
+    Damaged(String),
+}
+
+/// The first two in etcd's words, numbers as Go prints them.
+impl std::fmt::Display for Error {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let list = |hash: &[u8; DIGEST]| hash.map(|byte| byte.to_string()).join(" ");
+        match self {
+            Error::Disk(error) => error.fmt(f),
+            Error::NoHash => f.write_str("snapshot missing hash but --skip-hash-check=false"),
+            Error::Hash { expected, found } => {
+                write!(f, "expected sha256 [{}], got [{}]", list(expected), list(found))
+            }
+            Error::Damaged(what) => write!(f, "the snapshot is damaged: {what}"),
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// An open file.
+pub struct Database<'a> {
+    read: ReadAt<'a>,
+    meta: Meta,
+    /// Names and values of the buckets.
+    buckets: Rows,
+}
+
+/// A row of a leaf.
+struct Item<'a> {
+    is_bucket: bool,
+    key: &'a [u8],
+    value: &'a [u8],
+}
+
+/// Takes items, in order.
+type Each<'a, E> = &'a mut dyn FnMut(Item<'_>) -> Result<(), E>;
+
+impl<'a> Database<'a> {
+    /// Opens a file of `len` bytes, after a look at its hash, unless that is skipped.
+    pub fn open(read: ReadAt<'a>, len: u64, skip_hash_check: bool) -> Result<Database<'a>, Error> {
+        let len = check_hash(read, len, skip_hash_check)?;
+        let meta = newest_meta(read, len)?;
+        if meta.pages.checked_mul(meta.page_bytes).is_none_or(|needed| needed > len) {
+            return Err(Error::Damaged("its end is missing".into()));
+        }
+        let mut database = Database { read, meta, buckets: Rows::new() };
+        let mut buckets = Rows::new();
+        database.walk(meta.root, &mut |item: Item<'_>| {
+            if !item.is_bucket || item.value.len() < BUCKET {
+                return Err(Error::Damaged(format!("{} is no bucket", item.key.escape_ascii())));
+            }
+            buckets.insert(item.key.to_vec(), item.value.to_vec());
+            Ok(())
+        })?;
+        database.buckets = buckets;
+        Ok(database)
+    }
+
+    /// Gives each row of a bucket to `each`, in order. One that is not there has none.
+    pub fn each<E: From<Error>>(
+        &self,
+        bucket: &str,
+        mut each: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let Some(value) = self.buckets.get(bucket.as_bytes()) else { return Ok(()) };
+        let damaged = || Error::Damaged(format!("a row of the bucket {bucket} makes no sense"));
+        let mut row = |item: Item<'_>| match item.is_bucket {
+            true => Err(damaged().into()),
+            false => each(item.key, item.value),
+        };
+        match u64_at(value, 0) {
+            // A small bucket is a leaf without a page.
+            0 => items(&value[BUCKET..]).try_for_each(|item| row(item.ok_or_else(damaged)?)),
+            root => self.walk(root, &mut row),
+        }
+    }
+
+    /// All rows of a small bucket.
+    pub fn rows(&self, bucket: &str) -> Result<Rows, Error> {
+        let mut rows = Rows::new();
+        self.each(bucket, |key, value| {
+            rows.insert(key.to_vec(), value.to_vec());
+            Ok::<_, Error>(())
+        })?;
+        Ok(rows)
+    }
+
+    fn walk<E: From<Error>>(&self, root: u64, each: Each<'_, E>) -> Result<(), E> {
+        let mut left = self.meta.pages;
+        self.descend(root, 0, &mut left, each)
+    }
+
+    /// Passes the tree below a page; `left` is how many pages may still follow.
+    fn descend<E: From<Error>>(
+        &self,
+        id: u64,
+        depth: u32,
+        left: &mut u64,
+        each: Each<'_, E>,
+    ) -> Result<(), E> {
+        let damaged = || Error::Damaged(format!("page {id} makes no sense"));
+        let page = self.page(id)?.ok_or_else(damaged)?;
+        let passed = page.len() as u64 / self.meta.page_bytes;
+        *left = left.checked_sub(passed).filter(|_| depth < DEPTH_MAX).ok_or_else(damaged)?;
+        let kind = u16_at(&page, 8);
+        if kind == Kind::Leaf as u16 {
+            return items(&page).try_for_each(|item| each(item.ok_or_else(damaged)?));
+        }
+        if kind != Kind::Branch as u16 {
+            return Err(damaged().into());
+        }
+        for n in 0..usize::from(u16_at(&page, 10)) {
+            let element = page.get(HEADER + n * ELEMENT..).and_then(|rest| rest.first_chunk::<ELEMENT>());
+            let child = u64_at(element.ok_or_else(damaged)?, 8);
+            self.descend(child, depth + 1, left, each)?;
+        }
+        Ok(())
+    }
+
+    /// A page with those that it goes on over; none if there is no such page.
+    fn page(&self, id: u64) -> Result<Option<Vec<u8>>, Error> {
+        let Meta { page_bytes, pages, .. } = self.meta;
+        if !(FIRST_PAGE..pages).contains(&id) {
+            return Ok(None);
+        }
+        let page = read(self.read, id * page_bytes, page_bytes)?;
+        let more = u64::from(u32_at(&page, 12));
+        if u64_at(&page, 0) != id || more >= pages - id {
+            return Ok(None);
+        }
+        if more == 0 {
+            return Ok(Some(page));
+        }
+        read(self.read, id * page_bytes, (1 + more) * page_bytes).map(Some)
+    }
+}
+
+/// Bytes that the file has; the caller knows that it has as many.
+fn read(read: ReadAt<'_>, offset: u64, len: u64) -> Result<Vec<u8>, Error> {
+    let mut bytes = vec![0; len as usize];
+    read(&mut bytes, offset).map_err(|error| Error::Disk(DiskError::new("read the snapshot", &error)))?;
+    Ok(bytes)
+}
+
+/// The items of a leaf; none in the place of one that reaches beyond it.
+fn items(page: &[u8]) -> impl Iterator<Item = Option<Item<'_>>> {
+    let count = if page.len() < HEADER { 0 } else { u16_at(page, 10) };
+    (0..usize::from(count)).map(move |n| {
+        let element = page.get(HEADER + n * ELEMENT..)?;
+        let words = element.first_chunk::<ELEMENT>()?;
+        let [flags, at, key_len, value_len] = [0, 4, 8, 12].map(|at| u32_at(words, at) as usize);
+        let (key, rest) = element.get(at..)?.split_at_checked(key_len)?;
+        let value = rest.get(..value_len)?;
+        let is_bucket = flags & 1 != 0;
+        (key_len + value_len <= ROW_LEN_MAX).then_some(Item { is_bucket, key, value })
+    })
+}
+
+/// Length of the file without the hash that may follow it. Only pages end at a multiple of 512.
+fn check_hash(read_at: ReadAt<'_>, len: u64, skip: bool) -> Result<u64, Error> {
+    if len % 512 != DIGEST as u64 {
+        return if skip { Ok(len) } else { Err(Error::NoHash) };
+    }
+    let end = len - DIGEST as u64;
+    if skip {
+        return Ok(end);
+    }
+    let mut hash = Sha256::new();
+    for at in (0..end).step_by(HASHED_AT_ONCE) {
+        hash.update(read(read_at, at, (end - at).min(HASHED_AT_ONCE as u64))?);
+    }
+    let found: [u8; DIGEST] = hash.finalize().into();
+    let expected = *read(read_at, end, DIGEST as u64)?.first_chunk().expect("as many were read");
+    if found == expected { Ok(end) } else { Err(Error::Hash { expected, found }) }
+}
+
+/// The newer one of the two meta pages, or the one that is sound.
+fn newest_meta(read_at: ReadAt<'_>, len: u64) -> Result<Meta, Error> {
+    let meta_at = |page: u64| -> Result<Option<Meta>, Error> {
+        let at = page + HEADER as u64;
+        if at + Meta::LEN as u64 > len {
+            return Ok(None);
+        }
+        let bytes = read(read_at, at, Meta::LEN as u64)?;
+        Ok(Meta::parse(bytes.first_chunk().expect("as many were read")))
+    };
+    let first = meta_at(0)?;
+    let mut second = None;
+    // The second one is a page further. Without the first nobody knows how far that is.
+    for page_bytes in PAGE_SIZES {
+        if second.is_none() && first.is_none_or(|first| first.page_bytes == page_bytes) {
+            second = meta_at(page_bytes)?.filter(|meta| meta.page_bytes == page_bytes);
+        }
+    }
+    let newest = first.into_iter().chain(second).max_by_key(|meta| meta.transaction);
+    newest.ok_or_else(|| Error::Damaged("it has no meta page, as etcd's files have".into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::snapshot::bbolt::layout::{PAGE, bucket, put_header, put_meta, put_words};
+    use crate::snapshot::bbolt::tree::{Pages, Tree};
+
+    /// What `read` says of bytes in memory.
+    fn open(file: &[u8], skip_hash_check: bool) -> Result<Vec<(String, Rows)>, Error> {
+        let read = |buffer: &mut [u8], at: u64| -> io::Result<()> {
+            let bytes = file.get(at as usize..).and_then(|rest| rest.get(..buffer.len()));
+            buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
+            Ok(())
+        };
+        let database = Database::open(&read, file.len() as u64, skip_hash_check)?;
+        let names = database.buckets.keys().map(|name| String::from_utf8_lossy(name).into_owned());
+        names.map(|name| database.rows(&name).map(|rows| (name, rows))).collect()
+    }
+
+    /// A file with one bucket of three levels and a row that is longer than a page.
+    fn file() -> (Vec<u8>, Rows) {
+        let mut pages = Pages { out: Vec::new(), next: FIRST_PAGE };
+        let mut rows: Rows = (0..90u32).map(|n| (n.to_be_bytes().repeat(150), vec![7; 300])).collect();
+        rows.insert(b"long".to_vec(), vec![8; 3 * PAGE]);
+        let (mut tree, mut root) = (Tree::new(), Tree::new());
+        rows.iter().for_each(|(key, value)| tree.push(&mut pages, key, value));
+        let key = tree.finish(&mut pages);
+        root.push_bucket(&mut pages, "key", key);
+        let root = root.finish(&mut pages);
+        let mut file = Vec::new();
+        put_meta(&mut file, 0, root, root + 1, 2);
+        put_meta(&mut file, 1, root, root + 1, 1);
+        file.extend_from_slice(&pages.out);
+        (file, rows)
+    }
+
+    #[test]
+    fn a_tree_is_read_as_it_was_written() {
+        let (mut file, rows) = file();
+        let expected = Ok(vec![("key".to_owned(), rows)]);
+        assert_eq!(open(&file, true), expected);
+        assert_eq!(open(&file, false), Err(Error::NoHash));
+        let hash: [u8; DIGEST] = Sha256::digest(&file).into();
+        file.extend_from_slice(&hash);
+        assert_eq!(open(&file, false), expected);
+        *file.last_mut().unwrap() ^= 1;
+        let error = open(&file, false).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("expected sha256 [{} ", hash[0])), "{error}");
+        assert_eq!(open(&file, true), expected);
+        // Either meta page will do.
+        file[20] ^= 1;
+        assert_eq!(open(&file, true), expected);
+        file[PAGE + 20] ^= 1;
+        assert!(matches!(open(&file, true), Err(Error::Damaged(_))));
+    }
+
+    #[test]
+    fn a_small_bucket_may_stand_in_its_parent() {
+        let mut inline = bucket(0).to_vec();
+        put_header(&mut inline, 0, Kind::Leaf, 1, 0);
+        put_words(&mut inline, [0, ELEMENT as u32, 1, 2]);
+        inline.extend_from_slice(b"kvv");
+        let mut file = Vec::new();
+        (0..2).for_each(|id| put_meta(&mut file, id, FIRST_PAGE, FIRST_PAGE + 1, 1));
+        put_header(&mut file, FIRST_PAGE, Kind::Leaf, 1, 0);
+        put_words(&mut file, [1, ELEMENT as u32, 4, inline.len() as u32]);
+        file.extend_from_slice(b"meta");
+        file.extend_from_slice(&inline);
+        file.resize(3 * PAGE, 0);
+        let rows = Rows::from([(b"k".to_vec(), b"vv".to_vec())]);
+        assert_eq!(open(&file, true), Ok(vec![("meta".to_owned(), rows)]));
+    }
+
+    #[test]
+    fn circles_end() {
+        let mut file = Vec::new();
+        (0..2).for_each(|id| put_meta(&mut file, id, FIRST_PAGE, FIRST_PAGE + 1, 1));
+        put_header(&mut file, FIRST_PAGE, Kind::Branch, 200, 0);
+        (0..200).for_each(|_| put_words(&mut file, [0, 0, FIRST_PAGE as u32, 0]));
+        file.resize(3 * PAGE, 0);
+        assert!(matches!(open(&file, true), Err(Error::Damaged(_))));
+    }
+
+    #[test]
+    fn damage_is_no_panic() {
+        let (file, _) = file();
+        for at in (0..file.len()).step_by(61).chain(0..3 * PAGE) {
+            let mut damaged = file.clone();
+            damaged[at] ^= 1 << (at % 8);
+            let _ = open(&damaged, true);
+        }
+        for len in (0..file.len()).step_by(509) {
+            assert!(open(&file[..len], true).is_err(), "cut to {len} bytes");
+        }
+    }
+}

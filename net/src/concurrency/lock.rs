@@ -1,0 +1,73 @@
+//! Locks.
+
+use std::io;
+
+use futures_io::{AsyncRead, AsyncWrite};
+
+use super::Failure;
+use super::cancel::Gone;
+use super::session::{Session, created, get, if_created, key_of, prefix_of, put};
+use crate::pb;
+use crate::pb::etcdserverpb::range_request::SortOrder;
+use crate::pb::etcdserverpb::request_op::Request;
+use crate::pb::etcdserverpb::{RangeResponse, TxnResponse, response_op};
+use crate::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+
+impl<C, D> Session<D>
+where
+    C: AsyncRead + AsyncWrite + Unpin,
+    D: Fn() -> io::Result<C>,
+{
+    /// Answered when the lock is held.
+    pub async fn lock(&self, message: &[u8], gone: &Gone) -> Result<LockResponse, Failure> {
+        let request: LockRequest = pb::decode(message).map_err(|error| error.to_string())?;
+        let lease = self.lease(request.lease).await?;
+        let prefix = prefix_of(&request.name);
+        let key = key_of(&prefix, lease);
+        let holder = Request::RequestRange(created(&prefix, SortOrder::Ascend));
+        let queue = vec![Request::RequestPut(put(&key, b"", lease)), holder.clone()];
+        let answer =
+            self.txn(&if_created(&key, 0, queue, vec![Request::RequestRange(get(&key)), holder])).await?;
+        let own = created_at(&answer);
+        let holder = range_in(&answer, 1).and_then(|range| range.kvs.first());
+        if holder.is_none_or(|holder| holder.create_revision == own) {
+            return Ok(LockResponse { header: answer.header, key: key.into() });
+        }
+        let waited = gone.or(self.wait_for_older(&prefix, own - 1)).await;
+        let held = match waited {
+            Some(Ok(())) => self.range(&get(&key)).await,
+            Some(Err(why)) => Err(why),
+            None => Err("context canceled".into()),
+        };
+        match held {
+            Ok(held) if held.kvs.is_empty() => Err("mutex: session is expired".into()),
+            Ok(held) => Ok(LockResponse { header: held.header, key: key.into() }),
+            Err(why) => {
+                // Nobody is to wait for one who does not wait any more. The lease ends it, should this fail.
+                let _ = self.delete(&key).await;
+                Err(why)
+            }
+        }
+    }
+
+    /// Ends the holder's key.
+    pub async fn unlock(&self, message: &[u8]) -> Result<UnlockResponse, Failure> {
+        let request: UnlockRequest = pb::decode(message).map_err(|error| error.to_string())?;
+        Ok(UnlockResponse { header: self.delete(&request.key).await?.header })
+    }
+}
+
+/// When a key that was put unless it was there was created.
+pub fn created_at(answer: &TxnResponse) -> i64 {
+    let before = range_in(answer, 0).and_then(|range| range.kvs.first());
+    let now = answer.header.as_ref().map_or(0, |header| header.revision);
+    before.map_or(now, |before| before.create_revision)
+}
+
+/// What a range of a transaction found.
+pub fn range_in(answer: &TxnResponse, index: usize) -> Option<&RangeResponse> {
+    match answer.responses.get(index)?.response.as_ref()? {
+        response_op::Response::ResponseRange(range) => Some(range),
+        _ => None,
+    }
+}

@@ -1,0 +1,179 @@
+//! Calls that a recipe makes, each on a connection of its own.
+
+use std::future::poll_fn;
+use std::io;
+
+use bytes::Bytes;
+use futures_io::{AsyncRead, AsyncWrite};
+use prost::Message;
+
+use super::Failure;
+use crate::grpc::client_call::Asking;
+use crate::hpack::encode::Field;
+use crate::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, PutRequest,
+    RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
+    WatchResponse, compare, range_request, request_op, watch_request::RequestUnion,
+};
+use crate::pb::mvccpb::{Event, event::EventType};
+
+/// Seconds to live of a lease that a client did not bring.
+const TTL: i64 = 60;
+
+/// The server, as somebody.
+pub struct Session<D> {
+    connect: D,
+    token: Option<Vec<u8>>,
+}
+
+/// A watch under way.
+pub struct Watching<C>(Asking<C>);
+
+impl<C, D> Session<D>
+where
+    C: AsyncRead + AsyncWrite + Unpin,
+    D: Fn() -> io::Result<C>,
+{
+    pub fn new(connect: D, token: Option<&str>) -> Session<D> {
+        Session { connect, token: token.map(|token| token.as_bytes().to_vec()) }
+    }
+
+    fn begin(&self, path: &str, request: &impl Message) -> Result<Asking<C>, Failure> {
+        let connection = (self.connect)().map_err(|error| error.to_string())?;
+        let fields: Option<Field<'_>> = self.token.as_ref().map(|token| ("token", &token[..]));
+        Ok(Asking::begin(connection, path, fields.as_slice(), &[request.encode_to_vec()]))
+    }
+
+    async fn ask<A: Message + Default>(&self, path: &str, request: &impl Message) -> Result<A, Failure> {
+        let mut asking = self.begin(path, request)?;
+        let answer = poll_fn(|context| asking.poll_whole(context)).await;
+        let answer = answer.map_err(|status| status.message.into_owned())?;
+        A::decode(&answer[..]).map_err(|error| error.to_string())
+    }
+
+    pub async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Failure> {
+        self.ask("/etcdserverpb.KV/Range", request).await
+    }
+
+    pub async fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, Failure> {
+        self.ask("/etcdserverpb.KV/Txn", request).await
+    }
+
+    pub async fn delete(&self, key: &[u8]) -> Result<DeleteRangeResponse, Failure> {
+        self.ask("/etcdserverpb.KV/DeleteRange", &delete(key)).await
+    }
+
+    /// The lease a client named, or a new one.
+    pub async fn lease(&self, id: i64) -> Result<i64, Failure> {
+        if id != 0 {
+            return Ok(id);
+        }
+        let grant = LeaseGrantRequest { id, ttl: TTL };
+        let granted: LeaseGrantResponse = self.ask("/etcdserverpb.Lease/LeaseGrant", &grant).await?;
+        Ok(granted.id)
+    }
+
+    /// Watches a key, or with `range_end` many.
+    pub fn watch(&self, key: &[u8], range_end: &[u8], start_revision: i64) -> Result<Watching<C>, Failure> {
+        let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
+        let create = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        self.begin("/etcdserverpb.Watch/Watch", &request).map(Watching)
+    }
+
+    /// Waits until no key below a prefix is as old as a revision.
+    pub async fn wait_for_older(&self, prefix: &[u8], revision: i64) -> Result<(), Failure> {
+        let older = RangeRequest {
+            max_create_revision: revision,
+            ..created(prefix, range_request::SortOrder::Descend)
+        };
+        loop {
+            let found = self.range(&older).await?;
+            let Some(last) = found.kvs.first() else { return Ok(()) };
+            let since = found.header.as_ref().map_or(0, |header| header.revision);
+            let mut watching = self.watch(&last.key, &[], since)?;
+            while !watching.next().await?.events.iter().any(is_delete) {}
+        }
+    }
+}
+
+impl<C: AsyncRead + AsyncWrite + Unpin> Watching<C> {
+    /// The next answer.
+    pub async fn next(&mut self) -> Result<WatchResponse, Failure> {
+        let answer = poll_fn(|context| self.0.poll_message(context)).await;
+        let lost = || "lost watcher waiting for delete".to_owned();
+        let answer = answer.ok_or_else(lost)?.map_err(|status| status.message.into_owned())?;
+        let answer = WatchResponse::decode(&answer[..]).map_err(|error| error.to_string())?;
+        match answer.canceled {
+            true if answer.cancel_reason.is_empty() => Err(lost()),
+            true => Err(answer.cancel_reason),
+            false => Ok(answer),
+        }
+    }
+}
+
+/// Whether an event is the end of a key.
+pub fn is_delete(event: &Event) -> bool {
+    event.r#type == EventType::Delete as i32
+}
+
+/// The keys of a lock or an election begin so.
+pub fn prefix_of(name: &[u8]) -> Vec<u8> {
+    [name, b"/"].concat()
+}
+
+/// The end of all keys that begin so.
+pub fn end_of(prefix: &[u8]) -> Vec<u8> {
+    let (last, rest) = prefix.split_last().expect("a prefix ends with a slash");
+    [rest, &[last + 1]].concat()
+}
+
+/// The key of a lease below a prefix.
+pub fn key_of(prefix: &[u8], lease: i64) -> Vec<u8> {
+    // As Go prints it: a sign, and no two's complement.
+    let sign = if lease < 0 { "-" } else { "" };
+    [prefix, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat()
+}
+
+/// The first or the last key below a prefix by creation.
+pub fn created(prefix: &[u8], order: range_request::SortOrder) -> RangeRequest {
+    RangeRequest {
+        key: Bytes::copy_from_slice(prefix),
+        range_end: end_of(prefix).into(),
+        limit: 1,
+        sort_order: order as i32,
+        sort_target: range_request::SortTarget::Create as i32,
+        ..Default::default()
+    }
+}
+
+pub fn get(key: &[u8]) -> RangeRequest {
+    RangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() }
+}
+
+pub fn put(key: &[u8], value: &[u8], lease: i64) -> PutRequest {
+    let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+    PutRequest { key, value, lease, ..Default::default() }
+}
+
+pub fn delete(key: &[u8]) -> DeleteRangeRequest {
+    DeleteRangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() }
+}
+
+/// If a key was created at a revision (0: if there is none), one thing, or else the other.
+pub fn if_created(
+    key: &[u8],
+    revision: i64,
+    then: Vec<request_op::Request>,
+    or: Vec<request_op::Request>,
+) -> TxnRequest {
+    let compare = Compare {
+        result: compare::CompareResult::Equal as i32,
+        target: compare::CompareTarget::Create as i32,
+        key: Bytes::copy_from_slice(key),
+        target_union: Some(compare::TargetUnion::CreateRevision(revision)),
+        ..Default::default()
+    };
+    let ops = |ops: Vec<_>| ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
+    TxnRequest { compare: vec![compare], success: ops(then), failure: ops(or) }
+}

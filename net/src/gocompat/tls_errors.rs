@@ -1,0 +1,144 @@
+//! What went wrong in a handshake, in Go's words: operators search for them, and know them from etcd's log.
+
+use rustls::pki_types::UnixTime;
+use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible};
+use x509_cert::der::DateTime;
+
+use crate::tls::verifier::Refusal;
+
+/// The sentence for `error`. What Go has no sentence for keeps rustls's.
+pub fn say(error: &Error) -> String {
+    match error {
+        Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
+        Error::InvalidMessage(
+            InvalidMessage::InvalidContentType
+            | InvalidMessage::UnknownProtocolVersion
+            | InvalidMessage::MessageTooLarge,
+        ) => NOT_TLS.to_owned(),
+        Error::PeerIncompatible(
+            PeerIncompatible::Tls12NotOffered
+            | PeerIncompatible::Tls12NotOfferedOrEnabled
+            | PeerIncompatible::SupportedVersionsExtensionRequired
+            // Those before 1.2 have no such extension.
+            | PeerIncompatible::SignatureAlgorithmsExtensionRequired,
+        ) => "tls: client offered only unsupported versions".to_owned(),
+        Error::PeerIncompatible(
+            PeerIncompatible::NoCipherSuitesInCommon | PeerIncompatible::NoKxGroupsInCommon,
+        ) => {
+            "tls: no cipher suite supported by both client and server".to_owned()
+        }
+        Error::NoApplicationProtocol => "tls: client requested unsupported application protocols".to_owned(),
+        Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_name(*alert)),
+        Error::InvalidCertificate(CertificateError::Other(other)) => {
+            match other.0.downcast_ref::<Refusal>() {
+                Some(refusal) => refusal.why.clone(),
+                None => format!("tls: failed to verify certificate: x509: {}", other.0),
+            }
+        }
+        Error::InvalidCertificate(error) => {
+            format!("tls: failed to verify certificate: x509: {}", certificate(error))
+        }
+        error => format!("tls: {error}"),
+    }
+}
+
+/// Whether the peer spoke something else than TLS. Then it would not understand an alert either, and gets none.
+pub fn is_foreign(error: &Error) -> bool {
+    say(error) == NOT_TLS
+}
+
+/// Who was turned away, if a certificate said so.
+pub fn refused(error: &Error) -> Option<&Refusal> {
+    match error {
+        Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),
+        _ => None,
+    }
+}
+
+const NOT_TLS: &str = "tls: first record does not look like a TLS handshake";
+
+fn certificate(error: &CertificateError) -> String {
+    const TIME: &str = "certificate has expired or is not yet valid";
+    match error {
+        CertificateError::UnknownIssuer => "certificate signed by unknown authority".to_owned(),
+        CertificateError::ExpiredContext { time, not_after } => {
+            format!("{TIME}: current time {} is after {}", date(time), date(not_after))
+        }
+        CertificateError::NotValidYetContext { time, not_before } => {
+            format!("{TIME}: current time {} is before {}", date(time), date(not_before))
+        }
+        CertificateError::Expired | CertificateError::NotValidYet => TIME.to_owned(),
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            "certificate specifies an incompatible key usage".to_owned()
+        }
+        error => error.to_string(),
+    }
+}
+
+fn date(time: &UnixTime) -> String {
+    let since_1970 = core::time::Duration::from_secs(time.as_secs());
+    DateTime::from_unix_duration(since_1970)
+        .map_or_else(|_| "a distant day".to_owned(), |date| date.to_string())
+}
+
+/// Go's names of alerts.
+fn alert_name(alert: AlertDescription) -> String {
+    let name = match alert {
+        AlertDescription::CloseNotify => "close notify",
+        AlertDescription::UnexpectedMessage => "unexpected message",
+        AlertDescription::BadRecordMac => "bad record MAC",
+        AlertDescription::RecordOverflow => "record overflow",
+        AlertDescription::HandshakeFailure => "handshake failure",
+        AlertDescription::BadCertificate => "bad certificate",
+        AlertDescription::UnsupportedCertificate => "unsupported certificate",
+        AlertDescription::CertificateRevoked => "revoked certificate",
+        AlertDescription::CertificateExpired => "expired certificate",
+        AlertDescription::CertificateUnknown => "unknown certificate",
+        AlertDescription::IllegalParameter => "illegal parameter",
+        AlertDescription::UnknownCA => "unknown certificate authority",
+        AlertDescription::AccessDenied => "access denied",
+        AlertDescription::DecodeError => "error decoding message",
+        AlertDescription::DecryptError => "error decrypting message",
+        AlertDescription::ProtocolVersion => "protocol version not supported",
+        AlertDescription::InsufficientSecurity => "insufficient security level",
+        AlertDescription::InternalError => "internal error",
+        AlertDescription::InappropriateFallback => "inappropriate fallback",
+        AlertDescription::UserCanceled => "user canceled",
+        AlertDescription::MissingExtension => "missing extension",
+        AlertDescription::UnsupportedExtension => "unsupported extension",
+        AlertDescription::UnrecognisedName => "unrecognized name",
+        AlertDescription::CertificateRequired => "certificate required",
+        AlertDescription::NoApplicationProtocol => "no application protocol",
+        alert => return format!("alert({})", u8::from(alert)),
+    };
+    name.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_read_as_in_go() {
+        let day = |days: u64| UnixTime::since_unix_epoch(core::time::Duration::from_secs(days * 86_400));
+        let expired = CertificateError::ExpiredContext { time: day(2), not_after: day(1) };
+        for (error, sentence) in [
+            (Error::NoCertificatesPresented, "tls: client didn't provide a certificate"),
+            (Error::InvalidMessage(InvalidMessage::InvalidContentType), NOT_TLS),
+            (Error::AlertReceived(AlertDescription::BadCertificate), "remote error: tls: bad certificate"),
+            (Error::AlertReceived(AlertDescription::Unknown(99)), "remote error: tls: alert(99)"),
+            (
+                Error::InvalidCertificate(CertificateError::UnknownIssuer),
+                "tls: failed to verify certificate: x509: certificate signed by unknown authority",
+            ),
+            (
+                Error::InvalidCertificate(expired),
+                "tls: failed to verify certificate: x509: certificate has expired or is not yet valid: current time \
+                 1970-01-03T00:00:00Z is after 1970-01-02T00:00:00Z",
+            ),
+            (Refusal::new("why", b"").into(), "why"),
+        ] {
+            assert_eq!(say(&error), sentence);
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! TLS: who is let in and who is not, with what words; files that change under open connections; crowds at the door.
+//!
+//! Sentences in the log are those that etcd 3.6.16 writes, and etcd passes all but what is marked as ours.
+
+/// Who is turned away, and why.
+mod refusals;
+
+/// Certificates, authorities and revocations that change while the server runs.
+mod rotation;
+
+/// Callers that never finish, and a thousand that do.
+mod crowds;
+
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use crate::harness::certificates::{self, Authority, Files, Issued};
+use crate::harness::client::Client;
+use crate::harness::scratch::{Scratch, free_ports};
+use crate::harness::secure::Secure;
+use crate::harness::server::{Binary, Server, Site};
+use crate::harness::tunnel::Tunnel;
+use crate::harness::wire::Request;
+
+use super::{Failure, Verdict, answered, ensure, wait_until};
+
+/// Runs all of it. `is_etcd` leaves out what etcd does not do.
+pub fn run(binary: &Binary, full: bool, is_etcd: bool) -> Verdict {
+    let mut said = vec![serves(binary)?];
+    said.push(refusals::run(binary)?);
+    said.push(refusals::of_members(binary)?);
+    said.push(refusals::ghsa_3wh4_j44w_pg92(binary)?);
+    said.push(own_certificate(binary)?);
+    said.push(rotation::certificates(binary, if full { 1000 } else { 100 }, is_etcd)?);
+    said.push(crowds::ghsa_6vch_q96h_7gc3(binary)?);
+    said.push(crowds::reconnects(binary, full)?);
+    Ok(said.join("; "))
+}
+
+/// A server with a plain port, a secure one, and certificates for both sides.
+struct Rig {
+    server: Server,
+    secure: SocketAddr,
+    authority: Authority,
+    client: Issued,
+    client_files: Files,
+    dir: Scratch,
+}
+
+impl Rig {
+    /// `flags` may name files in the directory they are given.
+    fn start(binary: &Binary, flags: impl Fn(&Path, &Authority) -> Vec<String>) -> Result<Rig, Failure> {
+        let dir = Scratch::new("tls")?;
+        let authority = Authority::new("ours");
+        let client = authority.issue("root", &["client.test"]);
+        let client_files = client.write(dir.path(), "client")?;
+        authority.issue("server", &["localhost", "127.0.0.1"]).write(dir.path(), "server")?;
+        std::fs::write(dir.path().join("ca.crt"), authority.pem())?;
+        let site = Site::new("tls")?;
+        let [port] = free_ports()?;
+        let secure = SocketAddr::from(([127, 0, 0, 1], port));
+        let urls = format!("--listen-client-urls=http://{},https://{secure}", site.client());
+        let path = |name: &str| dir.path().join(name).display().to_string();
+        let mut all = vec![
+            urls,
+            format!("--cert-file={}", path("server.crt")),
+            format!("--key-file={}", path("server.key")),
+        ];
+        all.extend(flags(dir.path(), &authority));
+        let all: Vec<&str> = all.iter().map(String::as_str).collect();
+        let server = Server::start_at(binary, site, &all).map_err(|(error, _)| error)?;
+        Ok(Rig { server, secure, authority, client, client_files, dir })
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Runs etcdctl against the secure port.
+    fn etcdctl(&self, identity: Option<&Files>, args: &[&str]) -> Result<Output, Failure> {
+        let mut flags = vec![format!("--cacert={}", self.path("ca.crt").display())];
+        if let Some(Files { certificate, key }) = identity {
+            flags.extend([format!("--cert={}", certificate.display()), format!("--key={}", key.display())]);
+        }
+        etcdctl(self.secure, &flags, args)
+    }
+}
+
+fn etcdctl(server: SocketAddr, flags: &[String], args: &[&str]) -> Result<Output, Failure> {
+    let program = Binary::etcd()?.path.with_file_name("etcdctl");
+    let endpoint = format!("--endpoints=https://{server}");
+    let command = [&endpoint, "--command-timeout=30s"];
+    Ok(Command::new(program).args(command).args(flags).args(args).output()?)
+}
+
+fn succeeds(output: Output) -> Result<String, Failure> {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    ensure(output.status.success(), || format!("etcdctl: {}", text(&output.stderr)))?;
+    Ok(text(&output.stdout))
+}
+
+/// etcdctl, gRPC and pages, over HTTP/2 and HTTP/1.1, beside a plain port.
+fn serves(binary: &Binary) -> Result<String, Failure> {
+    let rig = Rig::start(binary, |_, _| Vec::new())?;
+    succeeds(rig.etcdctl(None, &["put", "a", "b"])?)?;
+    let got = succeeds(rig.etcdctl(None, &["get", "a", "--print-value-only"])?)?;
+    ensure(got == "b\n", || format!("etcdctl got {got:?}"))?;
+
+    let config = certificates::client(&rig.authority, None, &["h2"]);
+    let tunnel = Tunnel::open(rig.secure, &config)?;
+    let mut client = Client::open(tunnel.address())?;
+    // Larger than any frame a plain port takes, and than what TLS sends at once.
+    let value = vec![7; 1 << 20];
+    answered(client.put(b"large", &value))?;
+    let got = answered(client.range(&crate::differential::build::range(b"large", b"")))?;
+    ensure(got.kvs.len() == 1 && got.kvs[0].value == value, || {
+        "a large value changed on its way".to_owned()
+    })?;
+    // Longer than the window that a stream begins with.
+    let put = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "QUFB".repeat(100_000));
+    for (request, status, says) in [
+        (Request::page("/version"), "200", "etcdserver"),
+        (Request::page("/health"), "200", r#""health":"true""#),
+        (Request::page("/metrics"), "200", "etcd_server_has_leader 1"),
+        (Request::page("/nope"), "404", "404 page not found"),
+        (Request::json("/v3/kv/put", &put), "200", r#""revision":"#),
+        (Request::json("/v3/kv/range", r#"{"key":"YQ=="}"#), "200", "QUFBQUFB"),
+        (Request::json("/v3/kv/range", "{"), "400", r#""code":3"#),
+        (Request::json("/v3/lease/keepalive", r#"{"ID":"9"}"#), "200", r#"{"result":{"#),
+        (Request::json("/v3/nope", "{}"), "404", r#""code":5"#),
+    ] {
+        let answer = client.conn().exchange(&request)?;
+        let found =
+            answer.blocks[0].iter().find(|(name, _)| name == ":status").map(|(_, value)| value.as_str());
+        let body = String::from_utf8_lossy(&answer.body).into_owned();
+        ensure(found == Some(status) && body.contains(says), || {
+            let path = request.headers.iter().find(|(name, _)| name == ":path");
+            format!("{path:?} over HTTP/2: {found:?} {body}")
+        })?;
+    }
+    for (offers, chosen) in
+        [(&["h2"][..], Some("h2")), (&["http/1.1"], None), (&[], None), (&["http/1.1", "h2"], Some("h2"))]
+    {
+        let secure = Secure::open(rig.secure, &certificates::client(&rig.authority, None, offers))?;
+        ensure(secure.protocol().as_deref() == chosen, || {
+            format!("{offers:?}: chose {:?}", secure.protocol())
+        })?;
+    }
+    let mut pages = Secure::open(rig.secure, &certificates::client(&rig.authority, None, &["http/1.1"]))?;
+    for (path, status, says) in
+        [("/health", 200, "true"), ("/version", 200, "etcdserver"), ("/nope", 404, "404")]
+    {
+        let (found, body) = pages.get(path)?;
+        ensure(found == status && body.contains(says), || format!("{path} over HTTP/1.1: {found} {body}"))?;
+    }
+    drop(rig.server.terminate()?);
+    Ok("etcdctl, calls and pages".to_owned())
+}
+
+/// `--auto-tls`, on a port and on a name in the file system; the certificate stays the same.
+fn own_certificate(binary: &Binary) -> Result<String, Failure> {
+    let mut site = Site::new("auto-tls")?;
+    let name = site.scratch().path().join("tls.sock");
+    let server = site.client();
+    let urls = format!("--listen-client-urls=https://{server},unixs://{}", name.display());
+    let advertise = format!("--advertise-client-urls=https://{server}");
+    let flags = [urls.as_str(), &advertise, "--auto-tls"];
+    let files = ["cert.pem", "key.pem"].map(|file| site.data_dir().join("fixtures/client").join(file));
+    let blind = ["--insecure-transport=false".to_owned(), "--insecure-skip-tls-verify".to_owned()];
+    let mut made = None;
+    for value in ["1", "2"] {
+        let running = Server::start_at(binary, site, &flags).map_err(|(error, _)| error)?;
+        succeeds(etcdctl(server, &blind, &["put", "a", value])?)?;
+        let now = files.iter().map(std::fs::read).collect::<Result<Vec<_>, _>>()?;
+        ensure(made.replace(now.clone()).is_none_or(|made| made == now), || {
+            "it made another one".to_owned()
+        })?;
+        // Nobody vouches for it, and etcd's has a key that not all know: the handshake gets as far as that.
+        let config = certificates::client(&Authority::new("nobody"), None, &[]);
+        let error = Secure::over(UnixStream::connect(&name)?, &config).err().map(|error| error.to_string());
+        ensure(
+            error
+                .as_ref()
+                .is_some_and(|error| error.contains("certificate") || error.contains("fatal alert")),
+            || format!("{}: {error:?}", name.display()),
+        )?;
+        let (status, left) = running.terminate()?;
+        ensure(status.is_some(), || "it did not end".to_owned())?;
+        site = left;
+    }
+    Ok("a certificate of its own".to_owned())
+}
