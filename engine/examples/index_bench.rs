@@ -1,7 +1,10 @@
-//! Speed of the index tree alone: random puts in batches, gets, a scan and counts, in CPU time of one thread.
+//! Benchmarks the index B+tree in isolation: random puts in batches, gets, a scan and range counts.
 //!
-//! `cargo run --release -p kontiki-engine --example index_bench [keys]`. Pages are in one vector and are published by
-//! forgetting which were private; a retired page is used again in the batch after, as without readers.
+//! Run it with `cargo run --release -p kontiki-engine --example index_bench [KEYS]`. Results are in CPU time
+//! of one thread.
+//!
+//! Pages are held in a vector, and publishing only advances the batch number. A retired page is reused in the
+//! next batch, as it would be in a store without readers.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -13,13 +16,14 @@ use engine::pager::page::{Miss, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 use engine::request::KeyRange;
 use engine::types::{LeaseId, Revision, Seq};
 
-/// Aligned, as in the index file: a page that straddles two of the processor's costs twice the TLB misses.
+/// A page that is aligned as in the index file. A page that straddles two memory pages causes twice as many
+/// TLB misses.
 #[repr(align(4096))]
 struct Aligned(Page);
 
 struct Memory {
     pages: Vec<Aligned>,
-    /// Batch each page was born in.
+    /// The batch in which each page was allocated.
     births: Vec<u32>,
     batch: u32,
     free: Vec<PageNo>,
@@ -86,19 +90,19 @@ fn entry(revision: i64, created: i64, version: i64) -> KeyEntry {
 
 fn report(what: &str, count: usize, start: Duration) {
     let ns = (now() - start).as_nanos() as f64 / count as f64;
-    println!("{what:<28}{ns:>8.0} ns each {:>8.2} M/s", 1e3 / ns);
+    println!("{what:<28}{ns:>8.0} ns/op {:>8.2} M/s", 1e3 / ns);
 }
 
-/// CPU time of this thread: on a shared machine the clock on the wall measures the others.
+/// Returns the CPU time of this thread. On a shared machine, wall-clock time would include the load of other
+/// processes.
 fn now() -> Duration {
-    let stat =
-        std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux with scheduler statistics");
+    let stat = std::fs::read_to_string("/proc/thread-self/schedstat").expect("the kernel provides schedstat");
     let ns = stat.split(' ').next().and_then(|ns| ns.parse().ok());
-    Duration::from_nanos(ns.expect("the first number is the time on a CPU in ns"))
+    Duration::from_nanos(ns.expect("schedstat starts with the CPU time in nanoseconds"))
 }
 
 fn main() -> Result<(), Error> {
-    let count = std::env::args().nth(1).map_or(1_000_000, |arg| arg.parse().expect("a number of keys"));
+    let count = std::env::args().nth(1).map_or(1_000_000, |arg| arg.parse().expect("KEYS must be a number"));
     let pages = Vec::with_capacity(count / 30 + 20_000);
     let memory =
         Memory { pages, births: Vec::new(), batch: 1, free: Vec::new(), retired: Vec::new(), copied: 0 };
@@ -121,12 +125,13 @@ fn main() -> Result<(), Error> {
     let whole = index.view().check()?;
     let bytes = whole.pages() as usize * PAGE_SIZE / count;
     println!(
-        "{whole:?}\nfill {:.0} %, {bytes} bytes a key, height {}",
+        "{whole:?}\nfill {:.0} %, {bytes} bytes per key, height {}",
         whole.fill() * 100.0,
         index.root().height
     );
 
-    // Keys are in random order already; taken one after the other they cost no cache misses of their own.
+    // The keys are already in random order. Taking them sequentially avoids cache misses in the benchmark
+    // itself.
     let mut at = 0;
     let mut pick = || {
         at = (at + 1) % count;
@@ -144,7 +149,7 @@ fn main() -> Result<(), Error> {
             }
         }
         report(&format!("update, batches of {size}"), rounds, start);
-        println!("    {:.2} pages copied a put", (index.pages().copied - copied) as f64 / rounds as f64);
+        println!("    {:.2} pages copied per put", (index.pages().copied - copied) as f64 / rounds as f64);
     }
     let start = now();
     for _ in 0..500_000 {
@@ -152,7 +157,7 @@ fn main() -> Result<(), Error> {
     }
     report("get", 500_000, start);
 
-    // How fast memory is today: the same keys in a map, by reference.
+    // As a baseline for this machine's memory speed, look up the same keys in a `BTreeMap` of references.
     let map: BTreeMap<&[u8], u64> = keys.iter().map(|key| (key.as_slice(), 0)).collect();
     let start = now();
     for _ in 0..500_000 {

@@ -1,9 +1,11 @@
-//! How long it takes to read a log again, with the page cache dropped.
+//! Measures the time that WAL recovery takes with a cold page cache.
 //!
-//! `cargo run --release -p kontiki-engine --example recover_bench [MiB] [bytes a block]`, as root for a cold cache. It
-//! makes a log in the temporary directory and recovers it after an orderly stop and after a kill, with everything
-//! applied, with 80 % and with nothing.
-#![allow(clippy::disallowed_methods, reason = "it measures time and drops caches")]
+//! Usage: `cargo run --release -p kontiki-engine --example recover_bench [WAL MiB] [bytes per block]`. Run it
+//! as root, or the page cache cannot be dropped.
+//!
+//! The benchmark writes a WAL in the temporary directory. It recovers the WAL after a simulated kill and
+//! after a graceful shutdown, each time with 100%, 80% and 0% of the entries already applied.
+#![allow(clippy::disallowed_methods, reason = "the benchmark measures time and drops the page cache")]
 
 use std::time::Instant;
 
@@ -17,19 +19,21 @@ const IDENTITY: Identity = Identity { cluster: 1, member: 2 };
 const ENTRY_BYTES: usize = 300;
 
 fn main() {
-    let mut arguments = std::env::args().skip(1).map(|argument| argument.parse::<u64>().expect("a number"));
+    let mut arguments =
+        std::env::args().skip(1).map(|argument| argument.parse::<u64>().expect("arguments must be numbers"));
     let log_bytes = arguments.next().unwrap_or(320) << 20;
     let block_bytes = arguments.next().unwrap_or(32 << 10) as usize;
     let root = std::env::temp_dir().join(format!("kontiki-recover-{}", std::process::id()));
-    let mut disk = FileDisk::open(&root).expect("a directory to work in");
-    for (stop, orderly) in [("killed", false), ("stopped in order", true)] {
+    let mut disk = FileDisk::open(&root).expect("cannot create the data directory");
+    for (stop, orderly) in [("killed", false), ("graceful shutdown", true)] {
         let last = fill(&mut disk, if orderly { 40 << 20 } else { log_bytes }, block_bytes, orderly);
         for percent in [100, 80, 0] {
             let index = last * percent / 100;
             let applied = EntryId { index, term: index.min(1) };
             let cold = drop_caches();
             let before = Instant::now();
-            let recovered = recover(&mut disk, IDENTITY, applied, Voters::Single).expect("a sound log");
+            let recovered =
+                recover(&mut disk, IDENTITY, applied, Voters::Single).expect("cannot recover the WAL");
             let cache = if cold { "cold" } else { "warm" };
             println!(
                 "{stop}, {percent} % applied, {cache}: {:?} for {} entries in {} segments",
@@ -45,13 +49,15 @@ fn main() {
             );
         }
     }
-    std::fs::remove_dir_all(&root).expect("the directory is ours");
+    std::fs::remove_dir_all(&root).expect("cannot delete the data directory");
 }
 
-/// Adds blocks to the log; returns its last entry.
+/// Appends about `wal_bytes` bytes of blocks to the WAL and returns the index of its last entry.
 fn fill(disk: &mut FileDisk, log_bytes: u64, block_bytes: usize, orderly: bool) -> u64 {
-    let recovered = recover(disk, IDENTITY, EntryId::default(), Voters::Single).expect("a sound log");
-    let mut writer = open(disk, &recovered, Config::default(), recovered.start + 1).expect("a log to write");
+    let recovered =
+        recover(disk, IDENTITY, EntryId::default(), Voters::Single).expect("cannot recover the WAL");
+    let mut writer =
+        open(disk, &recovered, Config::default(), recovered.start + 1).expect("cannot open the WAL");
     let data = Bytes::from(vec![7; ENTRY_BYTES]);
     let count = block_bytes / (ENTRY_BYTES + 24);
     let mut index = recovered.last().index;
@@ -69,18 +75,18 @@ fn fill(disk: &mut FileDisk, log_bytes: u64, block_bytes: usize, orderly: bool) 
     index
 }
 
-/// Does what is due. Nothing is synced block by block: the reading is what is measured.
+/// Executes the writer's pending operations. Blocks are not synced, because only reading is measured.
 fn run(writer: &mut Writer, disk: &mut FileDisk) {
     while let Some((token, mut op)) = writer.poll(true) {
         if let Op::Write { durability, .. } = &mut op {
             *durability = Durability::Cached;
         }
         let outcome = disk.run(op);
-        writer.on_completed(token, outcome).expect("the disk takes it");
+        writer.on_completed(token, outcome).expect("cannot write the WAL");
     }
 }
 
-/// Writes everything back and empties the page cache, if we may.
+/// Syncs all file systems and drops the page cache. Returns `false` if that failed, as it does without root.
 fn drop_caches() -> bool {
     let synced = std::process::Command::new("sync").status().is_ok_and(|status| status.success());
     synced && std::fs::write("/proc/sys/vm/drop_caches", "3").is_ok()

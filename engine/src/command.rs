@@ -1,34 +1,40 @@
-//! What enters the log: one write request, as bytes that every member decodes the same way for ever.
+//! The encoding of a write request as the payload of a Raft log entry, called a *command*.
+//!
+//! Commands are stored in the WAL and sent to other members, so the format is stable: every member and every
+//! later version must decode the same bytes to the same request. The [`apply`](crate::apply) module executes
+//! them.
 //!
 //! ```text
 //!  offset  size
 //!       0     1  format, 1
 //!       1     1  kind
-//!       2     1  who asked: 0 nobody who said so, 1 a user, 2 the member itself
+//!       2     1  principal: 0 anonymous, 1 a user, 2 the member itself
 //!       3     1  reserved, 0
-//!       4     8  request id: who proposed it and waits for the answer
-//!      12     -  of a user: auth revision 8, name bytes
-//!       -     -  body, by kind
+//!       4     8  request ID, by which the proposing member finds the waiting call
+//!      12     -  only for a user: auth revision 8, name bytes
+//!       -     -  body, depending on the kind
 //! ```
-//! All numbers are little endian; `bytes` is a 4-byte length and the content; `list` a 4-byte count and the items.
+//! All integers are little endian. A number after a field name is its size in bytes. `bytes` is a 4-byte
+//! length followed by the content, and `list` is a 4-byte count followed by the items.
 //!
 //! | kind | body |
 //! |---|---|
-//! | 1 put | flags (1: prev_kv, 2: ignore_value, 4: ignore_lease), lease 8, key bytes, value to the end or bytes in a txn |
-//! | 2 delete range | flags (1: prev_kv), range |
+//! | 1 put | flags (1: prev_kv, 2: ignore_value, 4: ignore_lease), lease 8, key bytes, value |
+//! | 2 delete range | flags (1: prev_kv), key range |
 //! | 3 txn | list of compares, list of success ops, list of failure ops |
 //! | 4 compact | flags (1: physical), revision 8 |
 //! | 5 alarm | action 1, alarm 1, member 8 |
-//! | 7 lease grant | lease 8, seconds to live 8 |
+//! | 7 lease grant | lease 8, TTL in seconds 8 |
 //! | 8 lease revoke | lease 8 |
-//! | 9 lease checkpoint | list of lease 8 and seconds left 8 |
-//! | 10 auth | request 1, number 1, three bytes |
+//! | 9 lease checkpoint | list of (lease 8, remaining TTL in seconds 8) |
+//! | 10 auth | request kind 1, argument 1, three `bytes` fields |
 //!
-//! A range is a tag (0 single, 1 unbounded, 2 before) with key bytes and, for 2, the bound. An operation is a tag and
-//! its body: 0 unset, 1 put, 2 delete range, 3 txn, 6 range.
+//! The value of a standalone put extends to the end of the entry; inside a transaction it is `bytes`. A key
+//! range is a tag (0 single, 1 unbounded, 2 before), the key as `bytes` and, for tag 2, the exclusive end. An
+//! operation of a transaction is a tag followed by its body: 0 unset, 1 put, 2 delete range, 3 txn, 6 range.
 //!
-//! Entries survive crashes and reach other members, so decoding trusts nothing; an undecodable committed entry is
-//! damage, and the process stops.
+//! The decoder validates all input, because entries come from the disk and from other members. A committed
+//! entry that cannot be decoded is treated as corruption and stops the process.
 
 use crate::auth::{AuthRequest, By};
 use crate::request::{
@@ -37,26 +43,28 @@ use crate::request::{
 };
 use crate::types::LeaseId;
 
-/// Names a request among all requests of all members and runs.
+/// Identifies a proposed request among the requests of all members and all process runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// A decoded log entry; borrows from it.
+/// A decoded log entry. Keys and values borrow from the entry's bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command<'a> {
-    /// Who waits for the answer.
+    /// Lets the proposing member match the result to the call that waits for it.
     pub id: RequestId,
-    /// Who asked.
+    /// The principal that issued the request.
     pub by: By<'a>,
-    /// What to do.
+    /// The write to apply.
     pub write: Write<'a>,
 }
 
-/// The bytes are not a command of a format this version knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The error returned when bytes are not a command in a format that this version knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the log entry is not a command in a known format")]
 pub struct Undecodable;
 
 const FORMAT: u8 = 1;
+// Tags for the kind of a command and for the operations of a transaction.
 const PUT: u8 = 1;
 const DELETE_RANGE: u8 = 2;
 const TXN: u8 = 3;
@@ -69,14 +77,20 @@ const LEASE_CHECKPOINT: u8 = 9;
 const AUTH: u8 = 10;
 const UNSET: u8 = 0;
 
+// Tags for the principal.
 const NOBODY: u8 = 0;
 const USER: u8 = 1;
 const MEMBER: u8 = 2;
 
-/// Nesting the decoder follows; requests are refused long before (protobuf stops at 100).
+/// Maximum nesting depth of transactions that the decoder accepts. No valid request reaches it, because
+/// protobuf decoding stops at 100 levels.
 const DEPTH_MAX: usize = 128;
 
-/// Appends the command's bytes to `out`.
+/// Appends the encoded command to `out`.
+///
+/// # Panics
+///
+/// Panics if a length or count in `write` does not fit in 32 bits.
 pub fn encode(out: &mut Vec<u8>, id: RequestId, by: By<'_>, write: &Write<'_>) {
     let kind = match write {
         Write::Put(_) => PUT,
@@ -141,9 +155,10 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 fn put_count(out: &mut Vec<u8>, count: usize) {
-    out.extend_from_slice(&u32::try_from(count).expect("requests are smaller than 4 GiB").to_le_bytes());
+    out.extend_from_slice(&u32::try_from(count).expect("a request must be smaller than 4 GiB").to_le_bytes());
 }
 
+/// Encodes all fields of a put except the value.
 fn put_head(out: &mut Vec<u8>, put: &Put<'_>) {
     out.push(u8::from(put.prev_kv) | u8::from(put.ignore_value) << 1 | u8::from(put.ignore_lease) << 2);
     out.extend_from_slice(&put.lease.0.to_le_bytes());
@@ -256,7 +271,12 @@ fn put_compare(out: &mut Vec<u8>, compare: &Compare<'_>) {
     }
 }
 
-/// Decodes a log entry's bytes.
+/// Decodes the payload of a log entry.
+///
+/// # Errors
+///
+/// Returns [`Undecodable`] if the format version or a tag is unknown, a field is truncated or invalid, or
+/// bytes are left over.
 pub fn decode(bytes: &[u8]) -> Result<Command<'_>, Undecodable> {
     let mut r = Reader { rest: bytes };
     let (format, kind, who, reserved, id) = (r.u8()?, r.u8()?, r.u8()?, r.u8()?, r.u64()?);
@@ -290,13 +310,18 @@ pub fn decode(bytes: &[u8]) -> Result<Command<'_>, Undecodable> {
     if r.rest.is_empty() { Ok(Command { id: RequestId(id), by, write }) } else { Err(Undecodable) }
 }
 
-/// The request id of an entry without decoding the rest.
+/// Returns the request ID of an entry without decoding or validating the rest.
+///
+/// # Errors
+///
+/// Returns [`Undecodable`] if `bytes` is shorter than the 12-byte header.
 pub fn request_id(bytes: &[u8]) -> Result<RequestId, Undecodable> {
     let mut r = Reader { rest: bytes };
     r.array::<4>()?;
     Ok(RequestId(r.u64()?))
 }
 
+/// A cursor over the bytes of a command. Each method consumes one field.
 struct Reader<'a> {
     rest: &'a [u8],
 }
@@ -332,7 +357,8 @@ impl<'a> Reader<'a> {
         self.array().map(i64::from_le_bytes)
     }
 
-    /// A count of items that take at least one byte each, so that a hostile one cannot reserve memory.
+    /// Reads a length or an item count. Every item takes at least one byte, so a count above the remaining
+    /// length is rejected before it can cause a large allocation.
     fn count(&mut self) -> Result<usize, Undecodable> {
         let count = u32::from_le_bytes(self.array()?) as usize;
         if count <= self.rest.len() { Ok(count) } else { Err(Undecodable) }
@@ -345,6 +371,7 @@ impl<'a> Reader<'a> {
         Ok(content)
     }
 
+    /// Reads all fields of a put except the value, which is left empty.
     fn put_head(&mut self) -> Result<Put<'a>, Undecodable> {
         let flags = self.u8()?;
         if flags > 7 {
@@ -402,6 +429,7 @@ impl<'a> Reader<'a> {
         Ok(Range { keys, limit, revision, order, target, serializable, keys_only, count_only, filter })
     }
 
+    /// Reads a transaction. `depth` is the number of nesting levels that are still allowed.
     fn txn(&mut self, depth: usize) -> Result<Txn<'a>, Undecodable> {
         let depth = depth.checked_sub(1).ok_or(Undecodable)?;
         let mut txn = Txn::default();
@@ -537,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_come_back_as_they_were_written() {
+    fn commands_round_trip() {
         for write in sample() {
             for by in [By::Nobody, By::Member, By::User("ann", 7)] {
                 let (mut bytes, write) = (Vec::new(), write.clone());
@@ -549,23 +577,26 @@ mod tests {
     }
 
     #[test]
-    fn cut_or_stretched_commands_are_refused() {
+    fn truncated_commands_and_trailing_bytes_are_rejected() {
         for write in sample() {
             let mut bytes = Vec::new();
             encode(&mut bytes, RequestId(1), By::Nobody, &write);
             if !matches!(write, Write::Put(_)) {
                 for cut in 0..bytes.len() {
-                    assert_eq!(decode(&bytes[..cut]), Err(Undecodable), "{write:?} cut to {cut}");
+                    assert_eq!(decode(&bytes[..cut]), Err(Undecodable), "{write:?} truncated to {cut} bytes");
                 }
                 bytes.push(0);
-                assert_eq!(decode(&bytes), Err(Undecodable), "{write:?} with a byte more");
+                assert_eq!(decode(&bytes), Err(Undecodable), "{write:?} with a trailing byte");
             }
         }
     }
 
     proptest! {
         #[test]
-        fn garbage_is_refused_without_a_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0u8..12) {
+        fn decoding_random_bytes_does_not_panic(
+            mut bytes in proptest::collection::vec(any::<u8>(), 0..200),
+            kind in 0u8..12,
+        ) {
             if bytes.len() >= 4 {
                 bytes[..4].copy_from_slice(&[FORMAT, kind, 0, 0]);
             }

@@ -1,12 +1,12 @@
-//! The one table of etcd's error codes and exact texts.
+//! The errors that clients see, with etcd's gRPC status codes and exact messages.
 //!
-//! Clients compare the text: Go's clientv3 rebuilds its typed errors from it, so one wrong letter breaks
-//! `errors.Is`. The differential tests compare every row with a running etcd.
+//! Clients match on the message. Go's clientv3 rebuilds its typed errors from it, so any difference breaks
+//! `errors.Is`. The differential tests compare every error with a running etcd.
 
-/// gRPC status codes, by number.
+/// A gRPC status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-#[allow(missing_docs)] // The names are the documentation: google.golang.org/grpc/codes.
+#[allow(missing_docs)] // The variants are the standard ones of google.golang.org/grpc/codes.
 pub enum Code {
     Ok = 0,
     Canceled = 1,
@@ -27,24 +27,26 @@ pub enum Code {
     Unauthenticated = 16,
 }
 
+/// Defines [`ApiError`] from a list of variant names, status codes and messages.
 macro_rules! api_errors {
     ($($(#[$doc:meta])* $name:ident, $code:ident, $text:literal;)*) => {
-        /// An error a client sees: one variant a row of etcd's table.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        /// An error that is returned to a client. Each variant corresponds to one of etcd's errors.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
         pub enum ApiError {
-            $($(#[$doc])* $name,)*
+            $($(#[$doc])* #[error($text)] $name,)*
         }
 
         impl ApiError {
-            /// Every row, for tests and for parsing a text back.
+            /// All variants, for tests and for looking up an error by its message.
             pub const ALL: &'static [ApiError] = &[$(ApiError::$name,)*];
 
-            /// The code etcd's server really sends, which is not always the one in its table.
+            /// Returns the status code that etcd's server sends. For a few errors it differs from the code
+            /// declared in etcd's `rpctypes` package.
             pub fn code(self) -> Code {
                 match self { $(ApiError::$name => Code::$code,)* }
             }
 
-            /// The exact text.
+            /// Returns etcd's message, byte for byte.
             pub fn text(self) -> &'static str {
                 match self { $(ApiError::$name => $text,)* }
             }
@@ -53,138 +55,136 @@ macro_rules! api_errors {
 }
 
 api_errors! {
-    /// Empty key in a range, put, delete, compare or any operation of a transaction.
+    /// A range, put, delete or compare has an empty key.
     EmptyKey, InvalidArgument, "etcdserver: key is not provided";
-    /// `ignore_value` or `ignore_lease` on a missing key; also an operation left unset.
+    /// A put has `ignore_value` or `ignore_lease` set and the key does not exist, or an operation of a
+    /// transaction is unset.
     KeyNotFound, InvalidArgument, "etcdserver: key not found";
-    /// `ignore_value` with a value.
+    /// A put has `ignore_value` set and also provides a value.
     ValueProvided, InvalidArgument, "etcdserver: value is provided";
-    /// `ignore_lease` with a lease.
+    /// A put has `ignore_lease` set and also provides a lease.
     LeaseProvided, InvalidArgument, "etcdserver: lease is provided";
-    /// A level of a transaction has more compares or operations than `--max-txn-ops` leaves it.
+    /// A transaction has more compares or operations than `--max-txn-ops` allows at its nesting level.
     TooManyOps, InvalidArgument, "etcdserver: too many operations in txn request";
-    /// A transaction would write one key twice.
+    /// A transaction might write the same key twice.
     DuplicateKey, InvalidArgument, "etcdserver: duplicate key given in txn request";
-    /// Sort order or target outside the enum.
+    /// The sort order or sort target is not a defined enum value.
     InvalidSortOption, InvalidArgument, "etcdserver: invalid sort option";
-    /// The revision was compacted.
+    /// The requested revision has been compacted.
     Compacted, OutOfRange, "etcdserver: mvcc: required revision has been compacted";
-    /// The revision does not exist yet.
+    /// The requested revision does not exist yet.
     FutureRevision, OutOfRange, "etcdserver: mvcc: required revision is a future revision";
-    /// The quota is used up, or a NOSPACE alarm is active.
+    /// The storage quota is exhausted, or a NOSPACE alarm is active.
     NoSpace, ResourceExhausted, "etcdserver: mvcc: database space exceeded";
     /// The proposal is larger than `--max-request-bytes`.
     RequestTooLarge, InvalidArgument, "etcdserver: request is too large";
-    /// Apply is too far behind commit. etcd loses the code on the way, so clients see Unknown.
+    /// The applied index is too far behind the commit index. etcd sends this error without a status code, so
+    /// clients see `Unknown`.
     TooManyRequests, Unknown, "etcdserver: too many requests";
     /// A CORRUPT alarm is active.
     Corrupt, DataLoss, "etcdserver: corrupt cluster";
-    /// Unknown lease in a put or revoke.
+    /// A put or a revocation names a lease that does not exist.
     LeaseNotFound, NotFound, "etcdserver: requested lease not found";
-    /// Lease id in use.
+    /// `LeaseGrant` names a lease ID that is already in use.
     LeaseExists, FailedPrecondition, "etcdserver: lease already exists";
-    /// TTL above 9,000,000,000 s.
+    /// `LeaseGrant` requests a TTL above 9,000,000,000 seconds.
     LeaseTtlTooLarge, OutOfRange, "etcdserver: too large lease TTL";
-    /// The caller asked for a leader and there is none.
+    /// The request requires a leader and the member has none.
     NoLeader, Unavailable, "etcdserver: no leader";
-    /// The leader changed while a linearizable read waited.
+    /// The leader changed while a linearizable read was waiting.
     LeaderChanged, Unavailable, "etcdserver: leader changed";
-    /// A proposal or read index took longer than the server's own limit: the outcome is unknown.
+    /// A proposal or a read index request exceeded the server's request timeout. The outcome is unknown.
     Timeout, Unavailable, "etcdserver: request timed out";
-    /// The same, and the request was begun when the leader before this one was failing.
+    /// A request timed out, and it had started while the previous leader was failing. The outcome is unknown.
     TimeoutLeaderFailed, Unavailable,
         "etcdserver: request timed out, possibly due to previous leader failure";
-    /// A lease call waited too long for the member to have applied what was committed before it led.
+    /// A lease request timed out while a new leader was still applying the entries of earlier terms.
     TimeoutWaitingForApplied, Unavailable,
         "etcdserver: request timed out, waiting for the applied index took too long";
-    /// The server is going down.
+    /// The server is shutting down.
     Stopped, Unavailable, "etcdserver: server stopped";
-    /// The member serves reads only.
+    /// The member is a learner, and learners do not serve this request.
     NotSupportedForLearner, FailedPrecondition, "etcdserver: rpc not supported for learner";
-    /// The client named an API version that is not UTF-8.
+    /// The API version that the client sent is not valid UTF-8.
     InvalidClientApiVersion, InvalidArgument, "etcdserver: invalid client api version";
-    /// Number outside an enum where etcd 3.6 would die (alarm actions).
+    /// The request is not one that the API defines.
     UnknownMethod, InvalidArgument, "etcdserver: unknown method";
-    /// The wait was cut by the client's own deadline.
+    /// The client's deadline expired while the request was waiting.
     DeadlineExceeded, DeadlineExceeded, "context deadline exceeded";
-    /// Revoking, keeping alive, or moving leadership on a member that does not lead.
+    /// A request that only the leader can handle (lease revocation or renewal, `MoveLeader`) reached another
+    /// member.
     NotLeader, FailedPrecondition, "etcdserver: not leader";
-    /// `MoveLeader` to a member that cannot lead.
+    /// `MoveLeader` names a member that cannot become leader.
     BadLeaderTransferee, FailedPrecondition, "etcdserver: bad leader transferee";
-    /// Nobody who could lead has taken over in time.
+    /// A leadership transfer did not complete in time.
     TimeoutLeaderTransfer, Unknown, "etcdserver: request timed out, leader transfer took too long";
-    /// `MemberAdd` without peer URLs, or with one that is none.
+    /// `MemberAdd` has no peer URLs, or one of them is not a valid URL.
     BadPeerUrls, InvalidArgument, "etcdserver: given member URLs are invalid";
-    /// `MemberAdd` of an id that is there.
+    /// `MemberAdd` would add a member ID that already exists.
     MemberExists, FailedPrecondition, "etcdserver: member ID already exist";
-    /// `MemberAdd` or `MemberUpdate` with a peer URL of another member.
+    /// `MemberAdd` or `MemberUpdate` names a peer URL that another member uses.
     PeerUrlExists, FailedPrecondition, "etcdserver: Peer URLs already exists";
-    /// A change of a member that is not there, or was removed.
+    /// A membership change names a member that does not exist or has been removed.
     MemberNotFound, NotFound, "etcdserver: member not found";
-    /// The change would leave too few members that have ever started. Not the code of etcd's table.
+    /// A membership change would leave too few members that have started. The status code differs from the
+    /// one in etcd's `rpctypes` package.
     NotEnoughStartedMembers, Unknown,
         "etcdserver: re-configuration failed due to not enough started members";
-    /// The change comes while too few members are connected.
+    /// A membership change was requested while too few members are connected.
     UnhealthyCluster, Unavailable, "etcdserver: unhealthy cluster";
-    /// `MemberPromote` of a voter.
+    /// `MemberPromote` names a member that is already a voter.
     MemberNotLearner, FailedPrecondition, "etcdserver: can only promote a learner member";
-    /// `MemberPromote` of a learner that lacks more than a tenth of the log.
+    /// `MemberPromote` names a learner that is missing more than a tenth of the Raft log.
     LearnerNotReady, FailedPrecondition,
         "etcdserver: can only promote a learner member which is in sync with leader";
-    /// `AuthEnable` without the user `root`.
+    /// `AuthEnable` was called and the user `root` does not exist.
     RootUserNotExist, FailedPrecondition, "etcdserver: root user does not exist";
-    /// `AuthEnable` while `root` lacks its role.
+    /// `AuthEnable` was called and the user `root` does not have the role `root`.
     RootRoleNotExist, FailedPrecondition, "etcdserver: root user does not have root role";
-    /// A user of this name is there.
+    /// A user with this name already exists.
     UserExists, FailedPrecondition, "etcdserver: user name already exists";
-    /// A user without a name; or nobody said who asks, and somebody must.
+    /// A new user has an empty name, or authentication is enabled and the caller presented no credentials.
     UserEmpty, InvalidArgument, "etcdserver: user name is empty";
-    /// No user of this name.
+    /// No user has this name.
     UserNotFound, FailedPrecondition, "etcdserver: user name not found";
-    /// A role of this name is there.
+    /// A role with this name already exists.
     RoleExists, FailedPrecondition, "etcdserver: role name already exists";
-    /// No role of this name.
+    /// No role has this name.
     RoleNotFound, FailedPrecondition, "etcdserver: role name not found";
-    /// A role without a name.
+    /// A new role has an empty name.
     RoleEmpty, InvalidArgument, "etcdserver: role name is empty";
-    /// The password is wrong, or the user.
+    /// The user name or the password is wrong.
     AuthFailed, InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
-    /// A password for a user that has none. etcd has no code for it.
+    /// A password was presented for a user that was created without one. etcd has no status code for this
+    /// error.
     NoPasswordUser, Unknown, "auth: authentication failed, password was given for no password user";
-    /// Nobody need say who it is.
+    /// The request requires authentication to be enabled, and it is not.
     AuthNotEnabled, FailedPrecondition, "etcdserver: authentication is not enabled";
-    /// The token is unknown here, or too old.
+    /// The token is unknown to this member or has expired.
     InvalidAuthToken, Unauthenticated, "etcdserver: invalid auth token";
-    /// Users or roles have changed since it was known who asks.
+    /// Users or roles have changed since the caller was authenticated.
     AuthOldRevision, InvalidArgument, "etcdserver: revision of auth store is old";
-    /// The user has no right to it.
+    /// The user lacks the required permission.
     PermissionDenied, PermissionDenied, "etcdserver: permission denied";
-    /// `RoleGrantPermission` without one.
+    /// `RoleGrantPermission` contains no permission.
     PermissionNotGiven, InvalidArgument, "etcdserver: permission not given";
-    /// `RoleRevokePermission` of one that the role does not have.
+    /// `RoleRevokePermission` names a permission that the role does not have.
     PermissionNotGranted, FailedPrecondition, "etcdserver: permission is not granted to the role";
-    /// `UserRevokeRole` of one that the user does not have.
+    /// `UserRevokeRole` names a role that the user does not have.
     RoleNotGranted, FailedPrecondition, "etcdserver: role is not granted to the user";
-    /// It would leave nobody who may administer, or grant keys that cannot be.
+    /// The request would remove the `root` user or role while authentication is enabled, or grant a
+    /// permission on an invalid key range.
     InvalidAuthManagement, InvalidArgument, "etcdserver: invalid auth management";
-    /// `MemberAdd` of a learner beyond `--max-learners`.
+    /// `MemberAdd` would raise the number of learners above `--max-learners`.
     TooManyLearners, FailedPrecondition, "etcdserver: too many learner members in cluster";
 }
-
-impl std::fmt::Display for ApiError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.text())
-    }
-}
-
-impl std::error::Error for ApiError {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_unique() {
+    fn error_messages_are_unique() {
         for (i, a) in ApiError::ALL.iter().enumerate() {
             for b in &ApiError::ALL[i + 1..] {
                 assert_ne!(a.text(), b.text(), "{a:?} and {b:?}");

@@ -1,34 +1,36 @@
-//! What a client may ask, in our words.
+//! The engine's representation of client requests, independent of protobuf.
 //!
-//! Requests borrow from the receive buffer on the way in and from the log entry when they are applied; `net/src/api`
-//! builds them from protobuf and `command` from log bytes. Enum values a client may get wrong keep their number
-//! (`Unknown`), because etcd defines an answer for each (see `check`).
+//! Requests do not own their keys and values. They borrow from the receive buffer when `net::api` builds them
+//! from protobuf, and from the log entry when [`command`](crate::command) decodes them to be applied.
+//!
+//! Enums whose protobuf value a client can set to an undefined number keep that number in an `Unknown`
+//! variant, because etcd defines a response for each case (see [`validate`](crate::validate)).
 
 use crate::auth::AuthRequest;
 use crate::types::LeaseId;
 
-/// A set of keys: one key, an interval, or everything from a key on (etcd's `key` and `range_end`).
+/// A set of keys, given by etcd's `key` and `range_end`: one key, an interval, or all keys from a key on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyRange<'a> {
-    /// First key; for [`RangeEnd::Single`] the only one.
+    /// The first key of the set, or the only key for [`RangeEnd::Single`].
     pub key: &'a [u8],
-    /// Where the set ends.
+    /// The end of the set.
     pub end: RangeEnd<'a>,
 }
 
-/// End of a [`KeyRange`].
+/// The end of a [`KeyRange`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RangeEnd<'a> {
-    /// The set is the one key (`range_end` absent).
+    /// The set contains only the first key (`range_end` is absent).
     Single,
-    /// All keys at or after the first (`range_end` is one zero byte).
+    /// The set contains all keys at or after the first key (`range_end` is one zero byte).
     Unbounded,
-    /// Keys before this one; a bound at or below the first key makes an empty set.
+    /// The set ends before this key. It is empty if this key is at or below the first key.
     Before(&'a [u8]),
 }
 
 impl<'a> KeyRange<'a> {
-    /// Reads etcd's two fields; an absent and an empty `range_end` are the same.
+    /// Creates a range from etcd's two fields. An empty `range_end` is treated as absent.
     pub fn new(key: &'a [u8], range_end: &'a [u8]) -> KeyRange<'a> {
         let end = match range_end {
             [] => RangeEnd::Single,
@@ -38,13 +40,13 @@ impl<'a> KeyRange<'a> {
         KeyRange { key, end }
     }
 
-    /// Bytes of its keys.
+    /// Returns the combined length in bytes of the first key and the exclusive end, if there is one.
     pub fn byte_count(&self) -> usize {
         let bound = if let RangeEnd::Before(bound) = self.end { bound.len() } else { 0 };
         self.key.len() + bound
     }
 
-    /// Whether `key` is in the set.
+    /// Returns whether `key` is in the set.
     pub fn contains(&self, key: &[u8]) -> bool {
         match self.end {
             RangeEnd::Single => key == self.key,
@@ -53,7 +55,7 @@ impl<'a> KeyRange<'a> {
         }
     }
 
-    /// The wire form of the end: empty, one zero byte, or the bound.
+    /// Returns the `range_end` field as sent on the wire: empty, one zero byte, or the exclusive end.
     pub fn range_end(&self) -> &'a [u8] {
         match self.end {
             RangeEnd::Single => &[],
@@ -63,81 +65,84 @@ impl<'a> KeyRange<'a> {
     }
 }
 
-/// Order of a range's answer.
+/// The order of the keys in a range response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SortOrder {
-    /// Key order, except when the target is not the key (then ascending by target).
+    /// No order was requested. The result is ascending by the sort target, which is the key by default.
     #[default]
     None,
-    /// Ascending by target.
+    /// Ascending by the sort target.
     Ascend,
-    /// Descending by target.
+    /// Descending by the sort target.
     Descend,
-    /// A number outside the enum; refused.
+    /// An undefined enum value. Validation rejects it.
     Unknown(i32),
 }
 
-/// What a range is sorted by.
+/// The field by which a range response is sorted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SortTarget {
-    /// The key, bytewise.
+    /// The key, compared bytewise.
     #[default]
     Key,
-    /// The version within the generation.
+    /// The key's version, which counts the writes since it was created.
     Version,
     /// The create revision.
     Create,
     /// The mod revision.
     Mod,
-    /// The value, bytewise.
+    /// The value, compared bytewise.
     Value,
-    /// A number outside the enum; refused.
+    /// An undefined enum value. Validation rejects it.
     Unknown(i32),
 }
 
-/// A read of keys at one revision.
+/// A request to read keys at one revision (etcd's `RangeRequest`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range<'a> {
-    /// Which keys.
+    /// The keys to read.
     pub keys: KeyRange<'a>,
-    /// At most this many; 0 or less means all.
+    /// Maximum number of keys to return. Zero or less means no limit.
     pub limit: i64,
-    /// At which revision; 0 or less means the current one.
+    /// The revision to read at. Zero or less means the current revision.
     pub revision: i64,
-    /// Order of the answer.
+    /// The order of the response.
     pub order: SortOrder,
-    /// What `order` orders by.
+    /// The field that `order` applies to.
     pub target: SortTarget,
-    /// Answer from local state without asking the leader.
+    /// Whether the member may respond from its local state without contacting the leader.
     pub serializable: bool,
-    /// Leave values out.
+    /// Whether to omit the values.
     pub keys_only: bool,
-    /// Answer the count alone.
+    /// Whether to return only the number of keys.
     pub count_only: bool,
-    /// Filters, each off at 0; other values, negative ones too, are applied as they are.
+    /// Bounds on the revisions of the returned keys.
     pub filter: Filter,
 }
 
-/// Revision filters of a [`Range`]; they change the list, never the count.
+/// The revision filters of a [`Range`]. They affect the returned keys but not the count.
+///
+/// All bounds are inclusive. Zero disables a bound; any other value, even a negative one, is applied as
+/// given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// Lowest mod revision kept.
+    /// Minimum mod revision.
     pub min_mod: i64,
-    /// Highest mod revision kept.
+    /// Maximum mod revision.
     pub max_mod: i64,
-    /// Lowest create revision kept.
+    /// Minimum create revision.
     pub min_create: i64,
-    /// Highest create revision kept.
+    /// Maximum create revision.
     pub max_create: i64,
 }
 
 impl Filter {
-    /// Whether no filter is set.
+    /// Returns whether all bounds are disabled.
     pub fn is_off(&self) -> bool {
         *self == Filter::default()
     }
 
-    /// Whether a version with these revisions stays in the list.
+    /// Returns whether a key with these revisions passes the filter.
     pub fn keeps(&self, mod_revision: i64, create_revision: i64) -> bool {
         (self.max_mod == 0 || mod_revision <= self.max_mod)
             && (self.min_mod == 0 || mod_revision >= self.min_mod)
@@ -147,7 +152,7 @@ impl Filter {
 }
 
 impl<'a> Range<'a> {
-    /// A plain linearizable read of `keys` at the current revision.
+    /// Creates a linearizable read of `keys` at the current revision, without limit, sorting or filters.
     pub fn of(keys: KeyRange<'a>) -> Range<'a> {
         Range {
             keys,
@@ -163,40 +168,40 @@ impl<'a> Range<'a> {
     }
 }
 
-/// Writes one key.
+/// A request to write one key (etcd's `PutRequest`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Put<'a> {
-    /// The key; never empty in a checked request.
+    /// The key. It is never empty in a validated request.
     pub key: &'a [u8],
     /// The new value.
     pub value: &'a [u8],
-    /// Lease to attach to; [`LeaseId::NONE`] detaches.
+    /// The lease to attach the key to. [`LeaseId::NONE`] detaches the key from its lease.
     pub lease: LeaseId,
-    /// Answer with the previous version.
+    /// Whether to return the previous version of the key.
     pub prev_kv: bool,
-    /// Keep the old value; the key must exist.
+    /// Whether to keep the current value. The key must exist.
     pub ignore_value: bool,
-    /// Keep the old lease; the key must exist.
+    /// Whether to keep the current lease. The key must exist.
     pub ignore_lease: bool,
 }
 
-/// Deletes keys.
+/// A request to delete keys (etcd's `DeleteRangeRequest`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeleteRange<'a> {
-    /// Which keys.
+    /// The keys to delete.
     pub keys: KeyRange<'a>,
-    /// Answer with the deleted versions.
+    /// Whether to return the last versions of the deleted keys.
     pub prev_kv: bool,
 }
 
-/// Compares, then one of two lists of operations, atomically.
+/// A transaction, which atomically evaluates compares and executes one of two lists of operations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn<'a> {
-    /// All must hold, against the state before the outermost transaction.
+    /// The conditions. They are evaluated against the state before the outermost transaction.
     pub compare: Vec<Compare<'a>>,
-    /// Executed when they do.
+    /// The operations to execute if all compares hold.
     pub success: Vec<Op<'a>>,
-    /// Executed when they do not.
+    /// The operations to execute if any compare fails.
     pub failure: Vec<Op<'a>>,
 }
 
@@ -205,104 +210,104 @@ pub struct Txn<'a> {
 pub enum Op<'a> {
     /// A read, which sees earlier writes of the same transaction.
     Range(Range<'a>),
-    /// A write.
+    /// A put.
     Put(Put<'a>),
     /// A delete.
     DeleteRange(DeleteRange<'a>),
     /// A nested transaction.
     Txn(Txn<'a>),
-    /// An operation the client left empty; etcd answers "key not found".
+    /// An operation that the client left empty. It fails with "key not found", as in etcd.
     Unset,
 }
 
-/// One guard of a transaction.
+/// One condition of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compare<'a> {
-    /// The keys that must satisfy it.
+    /// The keys that must all satisfy the condition.
     pub keys: KeyRange<'a>,
-    /// How the stored value must relate to the given one: `stored result given`.
+    /// The comparison operator. The stored value is its left operand and the given value its right operand.
     pub result: CompareResult,
-    /// Which property, and the given value.
+    /// The field to compare, and the given value.
     pub target: CompareTarget<'a>,
 }
 
-/// Relation a [`Compare`] asks for.
+/// The operator of a [`Compare`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompareResult {
-    /// Equal.
+    /// The stored value equals the given value.
     Equal,
-    /// Stored is greater.
+    /// The stored value is greater than the given value.
     Greater,
-    /// Stored is less.
+    /// The stored value is less than the given value.
     Less,
-    /// Not equal.
+    /// The stored value differs from the given value.
     NotEqual,
-    /// A number outside the enum: always holds.
+    /// An undefined enum value. It holds for any two operands.
     Unknown(i32),
 }
 
-/// Property a [`Compare`] looks at, with the given value (0 or empty when the client left it out).
+/// The field that a [`Compare`] examines, with the given value (zero or empty if the client omitted it).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompareTarget<'a> {
-    /// Version within the generation.
+    /// The key's version, which counts the writes since it was created.
     Version(i64),
-    /// Create revision.
+    /// The create revision.
     Create(i64),
-    /// Mod revision.
+    /// The mod revision.
     Mod(i64),
-    /// Value; false on a missing key, whatever the relation.
+    /// The value. The compare fails for a missing key, regardless of the operator.
     Value(&'a [u8]),
-    /// Lease id.
+    /// The lease ID.
     Lease(i64),
-    /// A number outside the enum: compares as 0 with 0.
+    /// An undefined enum value. It compares zero with zero.
     Unknown(i32),
 }
 
-/// Forgets versions below a revision.
+/// A request to discard the versions that are only visible below a revision (etcd's `CompactionRequest`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compact {
-    /// First revision that stays readable.
+    /// The oldest revision that remains readable.
     pub revision: i64,
-    /// Answer only when the space is free.
+    /// Whether to respond only after the space has been reclaimed.
     pub physical: bool,
 }
 
-/// Raises, lowers or lists alarms.
+/// A request to activate, deactivate or list alarms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Alarm {
-    /// What to do.
+    /// The action to perform.
     pub action: AlarmAction,
-    /// Whose alarm; ignored when listing.
+    /// The ID of the member that the alarm belongs to. It is ignored when listing.
     pub member: u64,
-    /// Which alarm; [`AlarmKind::None`] lists all.
+    /// The kind of alarm. When listing, [`AlarmKind::None`] selects all kinds.
     pub kind: AlarmKind,
 }
 
-/// What an [`Alarm`] request does.
+/// The action of an [`Alarm`] request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AlarmAction {
-    /// Lists.
+    /// Lists the active alarms.
     Get,
-    /// Raises.
+    /// Activates an alarm.
     Activate,
-    /// Lowers.
+    /// Deactivates an alarm.
     Deactivate,
 }
 
-/// Kinds of alarm, with etcd's numbers.
+/// The kind of an alarm. The discriminants are those of etcd's `AlarmType`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AlarmKind {
-    /// Any, in a query.
+    /// No particular kind. When listing, it matches every alarm.
     #[default]
     None = 0,
-    /// The quota is exhausted: writes that grow the store are refused.
+    /// The storage quota is exhausted. Writes that grow the store are rejected.
     NoSpace = 1,
-    /// Members disagree: writes are refused.
+    /// Members have inconsistent data. Writes are rejected.
     Corrupt = 2,
 }
 
 impl AlarmKind {
-    /// etcd's name.
+    /// Returns the name that etcd uses for this kind.
     pub fn name(self) -> &'static str {
         match self {
             AlarmKind::None => "NONE",
@@ -312,44 +317,46 @@ impl AlarmKind {
     }
 }
 
-/// Creates a lease. The id is chosen and the time to live raised to the least one before this is proposed.
+/// A request to create a lease.
+///
+/// Before proposing it, the member chooses an ID if the client gave none, and raises the TTL to the minimum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseGrant {
-    /// The lease; never [`LeaseId::NONE`].
+    /// The ID of the new lease. It is never [`LeaseId::NONE`].
     pub id: LeaseId,
-    /// Seconds to live.
+    /// The TTL in seconds.
     pub ttl: i64,
 }
 
-/// Remembers how long a lease has left to live.
+/// A record of a lease's remaining TTL, which lets a new leader continue the countdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseCheckpoint {
-    /// The lease; one that is gone is passed over.
+    /// The lease ID. The checkpoint is ignored if the lease no longer exists.
     pub id: LeaseId,
-    /// Seconds left; 0 when it was renewed, and has its full time again.
+    /// The remaining TTL in seconds. Zero clears the checkpoint, so that the full TTL applies again.
     pub remaining: i64,
 }
 
-/// A request that becomes a log entry.
+/// A request that is replicated through the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write<'a> {
-    /// See [`Put`].
+    /// Writes one key.
     Put(Put<'a>),
-    /// See [`DeleteRange`].
+    /// Deletes a range of keys.
     DeleteRange(DeleteRange<'a>),
-    /// See [`Txn`].
+    /// Executes a transaction.
     Txn(Txn<'a>),
-    /// See [`Compact`].
+    /// Compacts the history.
     Compact(Compact),
-    /// See [`Alarm`]; listing goes through the log too, as etcd's does.
+    /// Activates, deactivates or lists alarms. Listing also goes through the log, as in etcd.
     Alarm(Alarm),
-    /// See [`LeaseGrant`].
+    /// Creates a lease.
     LeaseGrant(LeaseGrant),
-    /// Ends a lease and deletes the keys attached to it.
+    /// Revokes a lease and deletes the keys attached to it.
     LeaseRevoke(LeaseId),
-    /// See [`LeaseCheckpoint`]; nobody but the member itself asks for one.
+    /// Records remaining TTLs. Only the leader proposes this; clients cannot.
     LeaseCheckpoint(Vec<LeaseCheckpoint>),
-    /// See [`AuthRequest`].
+    /// Executes a request of the Auth service.
     Auth(AuthRequest<'a>),
 }
 
@@ -358,7 +365,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn range_end_has_three_meanings() {
+    fn range_end_selects_one_key_an_interval_or_an_unbounded_range() {
         let check = |key: &[u8], end: &[u8], inside: &[&[u8]], outside: &[&[u8]]| {
             let range = KeyRange::new(key, end);
             assert_eq!(range.range_end(), end);
@@ -377,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_are_off_at_zero_and_literal_otherwise() {
+    fn zero_disables_a_filter_and_other_bounds_apply_as_given() {
         let filter =
             |min_mod, max_mod, min_create, max_create| Filter { min_mod, max_mod, min_create, max_create };
         assert!(filter(0, 0, 0, 0).is_off());

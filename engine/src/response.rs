@@ -1,162 +1,163 @@
-//! What a client gets back: revisions, counts and pointers into the history, never copies of values.
+//! The engine's representation of responses: revisions, counts and references to history records.
 //!
-//! A record's bytes are already in wire form, so an answer only needs to name it by [`Seq`]; the bytes are copied
-//! once, into the connection's send buffer, when the answer is encoded. An answer of any size therefore costs eight
-//! bytes a key until then, and a long one ([`Kvs::Walk`]) not even that.
+//! Responses never contain copies of keys or values. A history record already holds its key-value pair in
+//! protobuf wire format, so a response only names the record by its [`Seq`]. The bytes are copied once, into
+//! the connection's send buffer, when the response is encoded. Until then a response costs eight bytes per
+//! key, and a streamed one ([`Kvs::Scan`]) costs nothing per key.
 
 use crate::auth::{AuthAnswer, Forgotten};
 use crate::mvcc::range::LongList;
 use crate::request::{AlarmKind, LeaseCheckpoint};
 use crate::types::{LeaseId, Member, Revision, Seq};
 
-/// Answer of one request; `revision` is what the header shows.
+/// The successful result of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
-    /// Of a range.
+    /// The response to a range request.
     Range(RangeAnswer),
-    /// Of a put.
+    /// The response to a put.
     Put(PutAnswer),
-    /// Of a delete.
+    /// The response to a delete.
     DeleteRange(DeleteAnswer),
-    /// Of a transaction.
+    /// The response to a transaction.
     Txn(TxnAnswer),
-    /// Of a compaction: the current revision.
+    /// The response to a compaction.
     Compact {
-        /// For the header.
+        /// The current revision, for the response header.
         revision: Revision,
     },
-    /// Of an alarm request.
+    /// The response to an alarm request.
     Alarm {
-        /// For the header.
+        /// The current revision, for the response header.
         revision: Revision,
-        /// (member id, alarm), in ascending order.
+        /// The listed or affected alarms as (member ID, kind), in ascending order.
         alarms: Vec<(u64, AlarmKind)>,
     },
-    /// Of a lease that was granted.
+    /// The response to a lease grant.
     LeaseGrant {
-        /// For the header.
+        /// The current revision, for the response header.
         revision: Revision,
-        /// The lease.
+        /// The ID of the new lease.
         id: LeaseId,
-        /// Its seconds to live, which may be more than asked for.
+        /// The granted TTL in seconds, which may exceed the requested TTL.
         ttl: i64,
     },
-    /// Of a lease that was revoked.
+    /// The response to a lease revocation.
     LeaseRevoke {
-        /// For the header: the one that deleted its keys, or the current one if it had none.
+        /// The revision that deleted the lease's keys, or the current revision if it had none.
         revision: Revision,
-        /// The lease.
+        /// The ID of the revoked lease.
         id: LeaseId,
     },
-    /// Of a checkpoint of leases.
+    /// The result of applying lease checkpoints. The replica passes it to the lessor.
     LeaseCheckpoint {
-        /// For the header.
+        /// The current revision.
         revision: Revision,
-        /// What was told.
+        /// The checkpoints that the entry contained.
         checkpoints: Vec<LeaseCheckpoint>,
     },
-    /// Of the Auth service.
+    /// The response to a request of the Auth service.
     Auth {
-        /// For the header.
+        /// The current revision, for the response header.
         revision: Revision,
-        /// What.
+        /// The content of the response.
         answer: AuthAnswer,
-        /// Whose tokens are good no more.
+        /// The tokens that the request invalidated.
         forgotten: Forgotten,
     },
-    /// Of a change of a member.
+    /// The response to a membership change.
     Members {
-        /// The current one; headers of this service do not show it.
+        /// The current revision. The response headers of the Cluster service do not include it.
         revision: Revision,
-        /// All members after the change, ascending by id.
+        /// All members after the change, in ascending order of ID.
         members: Vec<Member>,
     },
 }
 
-/// Keys and counts a range found.
+/// The result of a range request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RangeAnswer {
-    /// For the header: the store's revision when it was read.
+    /// The revision of the store at the time of the read, for the response header.
     pub revision: Revision,
-    /// The revision that was read.
+    /// The revision at which the keys were read.
     pub read_at: Revision,
-    /// The list.
+    /// The key-value pairs to return.
     pub kvs: Kvs,
-    /// Whether the limit cut the list.
+    /// Whether the limit excluded some keys.
     pub more: bool,
-    /// Keys alive in the range, whatever limit and filters say.
+    /// The number of live keys in the range, regardless of the limit and the filters.
     pub count: i64,
 }
 
-/// The key-value pairs of an answer, not yet read.
+/// References to the key-value pairs of a range response.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Kvs {
-    /// Records in answer order.
+    /// An explicit list of records.
     List(KvList),
-    /// So many that the answer walks the index again while it is sent.
+    /// A result that is too large to list. The index is scanned again while the response is sent.
     Walk(Box<LongList>),
 }
 
-/// Records by sequence number, in answer order.
+/// A list of history records in response order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KvList {
-    /// One record a pair.
+    /// The sequence number of each pair's record.
     pub seqs: Vec<Seq>,
-    /// Sum over all pairs of a `repeated KeyValue` field as it stands in the answer: tag, length and message.
+    /// The encoded size in bytes of the list as a `repeated KeyValue` field, including tags and lengths.
     pub encoded_len: u64,
-    /// Values are left out; lengths above already say so.
+    /// Whether values are omitted. `encoded_len` already accounts for this.
     pub keys_only: bool,
 }
 
-/// Answer of a put.
+/// The result of a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutAnswer {
-    /// Revision of the write.
+    /// The revision of the write.
     pub revision: Revision,
-    /// The previous version, if asked for and alive.
+    /// The previous version, if `prev_kv` was requested and the key existed.
     pub prev: Option<Previous>,
 }
 
-/// The version that a put replaced.
+/// A reference to the version that a put replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Previous {
-    /// Its record.
+    /// The sequence number of the version's record.
     pub seq: Seq,
-    /// Length of its KeyValue.
+    /// The size in bytes of the version's encoded `KeyValue` message.
     pub wire_len: u32,
 }
 
-/// Answer of a delete.
+/// The result of a delete.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DeleteAnswer {
-    /// Revision of the delete, or the current one if nothing matched.
+    /// The revision of the delete, or the current revision if no key matched.
     pub revision: Revision,
-    /// How many keys were deleted.
+    /// The number of deleted keys.
     pub deleted: i64,
-    /// Their last versions in key order, if asked for.
+    /// The last versions of the deleted keys in key order, if `prev_kv` was requested.
     pub prev: KvList,
 }
 
-/// Answer of a transaction.
+/// The result of a transaction.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TxnAnswer {
-    /// For the outer header.
+    /// The revision for the header of the outermost transaction.
     pub revision: Revision,
     /// Whether all compares held.
     pub succeeded: bool,
-    /// One a operation of the chosen branch.
+    /// One response for each operation of the executed branch.
     pub ops: Vec<OpAnswer>,
 }
 
-/// Answer of one operation of a transaction; its header carries the revision alone.
+/// The result of one operation of a transaction. On the wire, its header contains only the revision.
 #[derive(Clone, Debug, PartialEq)]
 pub enum OpAnswer {
-    /// Of a range.
+    /// The result of a range.
     Range(RangeAnswer),
-    /// Of a put.
+    /// The result of a put.
     Put(PutAnswer),
-    /// Of a delete.
+    /// The result of a delete.
     DeleteRange(DeleteAnswer),
-    /// Of a nested transaction, whose header is present and empty.
+    /// The result of a nested transaction. On the wire, its header is present but empty.
     Txn(TxnAnswer),
 }

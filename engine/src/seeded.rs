@@ -1,101 +1,106 @@
-//! Mistakes that can be compiled into the engine, for the simulator to find; see `raft::seeded`.
+//! Deliberate bugs that can be switched on in the engine to prove that the simulator detects them.
+//!
+//! They are compiled in only with the `seeded-bugs` feature. Each variant describes the faulty behaviour. See
+//! `raft::seeded` for the mechanism.
 
 raft::seeded_bugs! {
-    /// Raft hears that an append is durable when it was handed to the log.
+    /// An append is reported to Raft as durable as soon as it has been submitted to the WAL.
     AckBeforeDurable,
-    /// A block counts as durable although one before it is not.
+    /// A WAL block counts as durable although an earlier block is not yet durable.
     AckOutOfOrder,
-    /// In fdatasync mode the write's completion counts.
+    /// In fdatasync mode, a WAL block counts as durable when its write completes, before the sync.
     AckBeforeSync,
-    /// A block is written over the one before it.
+    /// A WAL block overwrites the end of the previous block.
     RewriteTailBlock,
-    /// Damaged acknowledged blocks are cut off like torn ones.
+    /// Recovery truncates corrupt acknowledged blocks as if they were torn writes.
     TruncateAtFirstBadBlock,
-    /// Recovery serves what it read without syncing it.
+    /// Recovery uses the WAL contents that it read without syncing them first.
     KeptIsNotDurable,
-    /// Log segments go one checkpoint too early.
+    /// WAL segments are released one checkpoint too early.
     ReleaseLogEarly,
-    /// Creating, renaming and removing files does not sync the directory. (A driver's mistake: the simulated disk
-    /// makes it.)
+    /// The directory is not synced after a file is created or renamed. This would be a bug in an I/O backend,
+    /// so the simulated disk implements it.
     SkipDirectorySync,
-    /// The meta page is written before the pages it names are synced.
+    /// The meta page is written before the pages that it references are synced.
     MetaBeforeData,
-    /// A checkpoint claims the entry after the last one it holds.
+    /// A checkpoint records an applied index one higher than the last entry that it contains.
     CheckpointClaimsMore,
-    /// A checkpoint does not wait for the history it names.
+    /// A checkpoint does not wait until the history that it references is durable.
     CheckpointBeforeHistory,
-    /// A checkpoint forgets the compaction revision.
+    /// A checkpoint omits the compaction revision.
     ForgetCompaction,
     /// An alarm is not written to the index.
     ForgetAlarm,
     /// A user or role is not written to the index.
     ForgetUser,
-    /// Slots that only the older checkpoint reaches are used again.
+    /// Page slots are reused while the older of the two durable checkpoints still references them.
     ReuseSlotEarly,
-    /// Pages that a pinned reader reaches are used again.
+    /// Pages are reused while a pinned reader can still reach them.
     ReusePinnedPage,
-    /// Tombstones count as live.
+    /// Tombstones are counted as live keys.
     CountTombstones,
-    /// A key that is created again goes on counting versions.
+    /// A key that is deleted and created again keeps its old create revision and version count.
     KeepGeneration,
-    /// Jump pointers are followed beyond the version that is looked for.
+    /// A history lookup follows jump pointers past the version that it is searching for.
     JumpOvershoots,
-    /// A read does not wait until its index is applied.
+    /// A linearizable read does not wait until its read index is applied.
     ReadBeforeApply,
-    /// Answers leave before what they tell of is published.
+    /// A response is sent before the write is visible to readers.
     AnswerBeforePublish,
-    /// Request ids begin anew with every start.
+    /// Request IDs restart from zero in every process run.
     ReuseRequestIds,
-    /// A key that is written again with another lease is not attached to it.
+    /// A key that moves from one lease to another is not attached to the new lease.
     ForgetAttachment,
-    /// A key that leaves its lease stays in the lease's list.
+    /// A key that is detached from a lease stays in that lease's key list.
     KeepAttachment,
-    /// Revoking a lease makes a revision for its first key and another for the rest.
+    /// Revoking a lease deletes its keys in several revisions instead of one.
     SplitRevoke,
     /// A lease is not written to the index.
     ForgetLease,
-    /// Leases run out after half their time.
+    /// Leases expire after half their TTL.
     ExpireEarly,
-    /// Renewing a lease does not give it more time.
+    /// Renewing a lease does not extend its expiry time.
     ForgetRenewal,
-    /// A lease is renewed although the log says that it has less time left.
+    /// A lease is renewed without first clearing its checkpoint, so the log still records a shorter TTL.
     OutdatedNote,
-    /// A watcher that falls behind misses the event at which it did.
+    /// A watcher that becomes unsynced misses the event at which that happened.
     SkipAtBoundary,
-    /// A request for progress is answered although watchers are behind.
+    /// A progress request is answered while watchers still have undelivered events.
     ProgressBeforeEvents,
-    /// The changes of one revision are told in a response each.
+    /// The events of one revision are sent in separate watch responses.
     SplitRevision,
-    /// A watcher whose revisions are compacted goes on with what is left.
+    /// A watcher that starts at a compacted revision is served the remaining events instead of being
+    /// cancelled.
     IgnoreWatchCompaction,
-    /// A creation is told with the deletion before it as the value before.
+    /// The event for a re-created key reports the preceding tombstone as its `prev_kv`.
     PrevOfCreation,
-    /// Reclaim frees what a pinned reader needs.
+    /// Reclaim frees records that a pinned reader needs.
     IgnorePins,
-    /// Reclaim frees what another core reads.
+    /// Reclaim frees records that a read view on a frontend thread is using.
     IgnoreOutposts,
-    /// Another core reads without asking although there are members who may have another leader.
+    /// A frontend thread serves linearizable reads locally although other voters could have elected a new
+    /// leader.
     SureOfOthers,
-    /// Files go although the older durable checkpoint has chunks in them.
+    /// History files are deleted while the older durable checkpoint still references chunks in them.
     RemoveFileEarly,
-    /// A tombstone exactly at the compaction revision is freed with it.
+    /// A tombstone exactly at the compaction revision is freed by that compaction.
     FreeTombstoneAtFloor,
-    /// A version that a newer one replaced only after the compaction is freed.
+    /// Reclaim frees a version that was only superseded after the compaction revision.
     FreeVisibleVersion,
-    /// A record that reclaim keeps is left behind when its chunk is moved.
+    /// A live record is lost when reclaim rewrites its chunk.
     LoseMovedRecord,
-    /// Entries that a leader replaced are not said to be void.
+    /// The WAL does not record the truncation of entries that a new leader replaced.
     ForgetTruncation,
-    /// A follower serves reads without asking the leader.
+    /// A follower serves linearizable reads without requesting a read index from the leader.
     ReadAtFollower,
-    /// A member that leads no more goes on deciding when leases run out.
+    /// A member keeps expiring leases after it has lost leadership.
     ExpireUnled,
-    /// A piece of a transfer that comes again is taken again.
+    /// A duplicate snapshot chunk is processed a second time.
     TakePieceTwice,
-    /// A transfer claims the entry after the last one it holds.
+    /// A Raft snapshot reports an applied index one higher than the last entry that it contains.
     TransferClaimsMore,
-    /// A transfer leaves the leases out.
+    /// A Raft snapshot omits the leases.
     TransferWithoutLeases,
-    /// A transfer leaves users and roles out.
+    /// A Raft snapshot omits the users and roles.
     TransferWithoutUsers,
 }

@@ -1,24 +1,29 @@
-//! Numbers that meet and must not be mixed up.
+//! Basic types shared across the engine, mostly newtypes for numbers that must not be confused.
 //!
-//! Client-visible numbers keep etcd's signed 64-bit range, because clients may send negative ones and get defined
-//! answers; internal ones are unsigned.
+//! Numbers that clients see keep etcd's signed 64-bit range, because clients may send negative values and
+//! etcd defines the responses to them. Internal numbers are unsigned.
 
 use std::fmt;
 
-/// Main revision of the store: grows by one for every transaction that changed anything. A fresh store is at 1.
+/// The main revision of the store. It starts at 1 and increases by one for each transaction that changes a
+/// key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(pub i64);
 
 impl Revision {
-    /// Revision of a store that was never written.
+    /// The revision of a store that has never been written to.
     pub const INITIAL: Revision = Revision(1);
 
-    /// Value of the compaction revision of a store that was never compacted.
+    /// The compaction revision of a store that has never been compacted.
     pub const NEVER_COMPACTED: Revision = Revision(-1);
 
-    /// The revision after this one.
+    /// Returns the following revision.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the revision is `i64::MAX`.
     pub fn next(self) -> Revision {
-        Revision(self.0.checked_add(1).expect("a store makes fewer than 2^63 revisions"))
+        Revision(self.0.checked_add(1).expect("the revision overflowed"))
     }
 }
 
@@ -28,10 +33,11 @@ impl fmt::Display for Revision {
     }
 }
 
-/// Sequence number of a history record: assigned at apply, from 1 without gaps, equal on all members.
+/// The sequence number of a history record.
 ///
-/// Pointers between records, and from the index to records, are sequence numbers and never byte offsets, so that
-/// reclaim may move records without touching either.
+/// Sequence numbers are assigned at apply time, start at 1, have no gaps, and are the same on all members.
+/// Records and the index refer to records by sequence number rather than by byte offset, so reclaim can
+/// relocate a record without updating those references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seq(pub u64);
 
@@ -41,26 +47,27 @@ impl fmt::Display for Seq {
     }
 }
 
-/// Lease id as clients see it; 0 means no lease.
+/// A lease ID as clients see it. Zero means no lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(pub i64);
 
 impl LeaseId {
-    /// The key is attached to no lease.
+    /// The ID of a key that is not attached to any lease.
     pub const NONE: LeaseId = LeaseId(0);
 }
 
-/// A member of the cluster, as clients and snapshots show it.
+/// A member of the cluster, as it appears in responses and snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
+    /// The member ID.
     pub id: u64,
-    /// Its name; empty until it has started once.
+    /// The member's name. It is empty until the member has started for the first time.
     pub name: String,
-    /// Where members reach it.
+    /// The URLs at which other members reach this member.
     pub peer_urls: Vec<String>,
-    /// Where clients reach it; empty until it has started once.
+    /// The URLs at which clients reach this member. The list is empty until it has started for the first
+    /// time.
     pub client_urls: Vec<String>,
-    /// Whether it does not vote.
+    /// Whether the member is a learner, which does not vote.
     pub is_learner: bool,
 }

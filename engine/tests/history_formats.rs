@@ -1,7 +1,8 @@
-//! History files of each format: the current one opens, an unknown one is refused with a sentence.
+//! Tests with stored history files: the current format opens, and an unknown format is rejected with a
+//! helpful error.
 //!
-//! `KONTIKI_REWRITE=1 cargo test -p kontiki-engine --test history_formats` makes the fixture again, after a change of
-//! format that was meant; the old folder stays, under its own number.
+//! After an intentional format change, create a new fixture with `KONTIKI_REWRITE=1 cargo test -p
+//! kontiki-engine --test history_formats`. Give it a new version number, and keep the old fixture.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +16,7 @@ fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name)
 }
 
-/// Where the fixture's history ends; in a data directory the index says so.
+/// The end of the fixture's history. In a real data directory, the index's meta page stores this.
 const MARK: Mark = Mark { last_seq: 3, last_main: 3, segment: 0, offset: 0, written: 4096, records: 3 };
 
 fn write_fixture(root: &Path) {
@@ -39,7 +40,7 @@ fn write_fixture(root: &Path) {
     assert!(history.is_stable());
 }
 
-/// Opens a copy, because a disk makes the directories it lacks.
+/// Opens a temporary copy of a fixture, because opening a disk creates missing directories.
 fn open_copy(name: &str) -> Result<History, String> {
     let scratch = std::env::temp_dir().join(format!("kontiki-history-{name}-{}", std::process::id()));
     let _ = std::fs::remove_dir_all(&scratch);
@@ -54,7 +55,7 @@ fn open_copy(name: &str) -> Result<History, String> {
 }
 
 #[test]
-fn format_1_opens() {
+fn format_1_fixture_opens_with_its_records() {
     if std::env::var_os("KONTIKI_REWRITE").is_some() {
         write_fixture(&fixture("history-v1"));
     }
@@ -72,7 +73,7 @@ fn format_1_opens() {
 }
 
 #[test]
-fn format_99_is_refused_with_the_cure() {
+fn unknown_format_is_rejected_with_a_remedy() {
     if std::env::var_os("KONTIKI_REWRITE").is_some() {
         let root = fixture("history-v99");
         write_fixture(&root);

@@ -1,11 +1,12 @@
-//! Publication of versions and reuse of pages under loom: every interleaving, and every value a relaxed load may see.
+//! Checks the publication of versions and the reuse of pages with loom, which explores thread interleavings
+//! and every value that a relaxed load may return.
 //!
 //! ```text
 //! RUSTFLAGS="--cfg loom" cargo test --release -p kontiki-engine --test loom_publish
 //! ```
 //!
-//! Pages are loom cells, so that a page written while a reader may still look at it is found as a data race. Without
-//! `--cfg loom` this file is empty.
+//! Each page is a loom cell, so loom reports a data race if a page is written while a reader may still access
+//! it. Without `--cfg loom`, this file is empty.
 #![cfg(loom)]
 
 use engine::pager::epoch::{Publication, TAG_WORDS, Version};
@@ -16,7 +17,8 @@ use loom::cell::UnsafeCell;
 use loom::sync::Arc;
 use loom::thread;
 
-/// Page `i` of the model is page `FIRST + i` of the index; a page holds the number of the version it is root of.
+/// Page `i` of the model has page number `FIRST + i`. Each page contains the number of the version whose root
+/// it is.
 const FIRST: u32 = 2;
 
 struct Model {
@@ -24,7 +26,8 @@ struct Model {
     pages: [UnsafeCell<u64>; 3],
 }
 
-// SAFETY: the cells are shared on purpose; that they are used in turns is what loom checks.
+// SAFETY: the cells are shared on purpose. Loom fails the test if two threads access one without
+// synchronization.
 unsafe impl Sync for Model {}
 
 fn version(number: u64, page: usize) -> Version {
@@ -32,30 +35,32 @@ fn version(number: u64, page: usize) -> Version {
 }
 
 impl Model {
-    /// Version 1 stands in page 0.
+    /// Creates a model in which version 1 is published with page 0 as its root.
     fn new() -> Arc<Model> {
         let publication = Publication::new(version(1, 0), 1);
         Arc::new(Model { publication, pages: [1, 0, 0].map(UnsafeCell::new) })
     }
 
     fn write(&self, page: usize, number: u64) {
-        // SAFETY: loom fails the test if anybody else is at the page.
+        // SAFETY: loom fails the test if another thread accesses the page concurrently.
         self.pages[page].with_mut(|cell| unsafe { *cell = number });
     }
 
-    /// Pins, checks that everything is of one version, lets go.
+    /// Pins the newest version, checks that its tag and its page belong to it, and unpins it. Returns the
+    /// version number.
     fn read(&self, slot: usize) -> u64 {
         let version = self.publication.pin(slot);
-        assert_eq!(version.tag, [version.number; TAG_WORDS], "a tag of mixed versions");
+        assert_eq!(version.tag, [version.number; TAG_WORDS], "the tag mixes words of different versions");
         let page = (version.root.expect("there is a root").0 - FIRST) as usize;
-        // SAFETY: loom fails the test if anybody writes the page meanwhile.
+        // SAFETY: loom fails the test if another thread writes the page concurrently.
         let found = self.pages[page].with(|cell| unsafe { *cell });
-        assert_eq!(found, version.number, "the page is of another version");
+        assert_eq!(found, version.number, "the page belongs to another version");
         self.publication.unpin(slot);
         version.number
     }
 
-    /// Publishes version 2 in page 1, and version 3 in page 0 if nobody can be reading version 1 any more.
+    /// Publishes version 2 in page 1. Then, if no reader can still hold version 1, reuses page 0 for version
+    /// 3.
     fn publish_and_reuse(&self) {
         self.write(1, 2);
         self.publication.publish(version(2, 1));
@@ -74,7 +79,7 @@ fn check(model: impl Fn() + Sync + Send + 'static) {
 }
 
 #[test]
-fn a_reader_sees_one_whole_version_and_its_pages_stay() {
+fn reader_sees_a_consistent_version_whose_pages_are_not_reused() {
     check(|| {
         let model = Model::new();
         let slot = model.publication.register().expect("a free slot");
@@ -83,7 +88,7 @@ fn a_reader_sees_one_whole_version_and_its_pages_stay() {
             thread::spawn(move || {
                 let first = model.read(slot);
                 let second = model.read(slot);
-                assert!(first <= second, "versions went back");
+                assert!(first <= second, "the reader saw an older version after a newer one");
             })
         };
         model.publish_and_reuse();
@@ -92,7 +97,7 @@ fn a_reader_sees_one_whole_version_and_its_pages_stay() {
 }
 
 #[test]
-fn a_tag_is_never_mixed_of_two_versions() {
+fn tag_never_mixes_two_versions() {
     check(|| {
         let model = Model::new();
         let slot = model.publication.register().expect("a free slot");
@@ -100,7 +105,8 @@ fn a_tag_is_never_mixed_of_two_versions() {
             let model = Arc::clone(&model);
             thread::spawn(move || model.read(slot))
         };
-        // The ring of the model has two records, so version 3 overwrites what a reader of version 1 is looking at.
+        // Under loom the publication ring has two entries, so version 3 overwrites the one that a reader of
+        // version 1 is reading.
         model.write(1, 2);
         model.publication.publish(version(2, 1));
         model.write(2, 3);
@@ -110,7 +116,7 @@ fn a_tag_is_never_mixed_of_two_versions() {
 }
 
 #[test]
-fn a_slot_that_changes_hands_still_protects_what_its_first_reader_saw() {
+fn reused_reader_slot_still_protects_its_previous_reader() {
     check(|| {
         let model = Model::new();
         let readers = [(); 2].map(|()| {
@@ -127,28 +133,29 @@ fn a_slot_that_changes_hands_still_protects_what_its_first_reader_saw() {
     });
 }
 
-/// What a compaction made dead is freed only if no reader can still see the version before it.
+/// Compacted records may be freed only when no reader can still see a version from before the compaction.
 #[test]
-fn nothing_is_reclaimed_under_a_reader_on_another_core() {
+fn reclaim_waits_for_readers_on_other_threads() {
     check(|| {
-        // A version's tag is the revision that it is compacted at; page 0 stands for what the compaction at 2 frees.
+        // A version's tag stands for its compaction revision, and page 0 for the records that the compaction
+        // at 2 frees.
         let model = Model::new();
-        let floor = Arc::new(Floor::default());
+        let watermark = Arc::new(Floor::default());
         let slot = model.publication.register().expect("a free slot");
         let reader = {
-            let (model, floor) = (Arc::clone(&model), Arc::clone(&floor));
+            let (model, watermark) = (Arc::clone(&model), Arc::clone(&watermark));
             thread::spawn(move || {
-                floor.set(Some(Revision(model.publication.newest().tag[0] as i64)));
+                watermark.set(Some(Revision(model.publication.newest().tag[0] as i64)));
                 if model.publication.pin(slot).tag[0] == 1 {
-                    // SAFETY: loom fails the test if anybody frees it meanwhile.
+                    // SAFETY: loom fails the test if another thread frees the page concurrently.
                     assert_eq!(model.pages[0].with(|cell| unsafe { *cell }), 1);
                 }
                 model.publication.unpin(slot);
-                floor.set(None);
+                watermark.set(None);
             })
         };
         model.publication.publish(version(2, 1));
-        if floor.get().is_none_or(|floor| floor >= Revision(2)) {
+        if watermark.get().is_none_or(|watermark| watermark >= Revision(2)) {
             model.write(0, 0);
         }
         reader.join().unwrap();

@@ -1,5 +1,7 @@
-//! Power cuts at every event of random traces: what was reported durable is there, nothing else is invented,
-//! and a torn tail is never called damage.
+//! Tests the WAL against power failures at every point of random workloads.
+//!
+//! Recovery must find everything that was reported as durable, must return nothing that was not written, and
+//! must never report a torn tail as corruption.
 
 mod wal_world;
 
@@ -12,7 +14,7 @@ use wal_world::{IDENTITY, World, config};
 const MODES: [Mode; 3] = [Mode::Dsync { depth: 4 }, Mode::Dsync { depth: 1 }, Mode::Fdatasync];
 
 #[test]
-fn every_crash_point_recovers() {
+fn wal_recovers_from_a_power_failure_after_every_event() {
     let mut cases = 0;
     for (seed, mode) in (0..6).flat_map(|seed| MODES.map(|mode| (seed, mode))) {
         let mut world = World::new(mode, seed);
@@ -29,11 +31,11 @@ fn every_crash_point_recovers() {
             }
         }
     }
-    assert!(cases >= 2000, "{cases} crash points");
+    assert!(cases >= 2000, "only {cases} crash points were tested");
 }
 
 #[test]
-fn many_lives_with_crashes_in_between() {
+fn wal_recovers_from_repeated_crashes() {
     for (seed, mode) in (100..130).flat_map(|seed| MODES.map(|mode| (seed, mode))) {
         let mut world = World::new(mode, seed);
         for life in 0..8 {
@@ -51,7 +53,7 @@ fn many_lives_with_crashes_in_between() {
 }
 
 #[test]
-fn power_fails_again_at_every_operation_of_a_restart() {
+fn wal_recovers_from_a_power_failure_at_every_operation_of_a_restart() {
     let mut cases = 0;
     for (seed, mode) in (200..206).flat_map(|seed| MODES.map(|mode| (seed, mode))) {
         let mut world = World::new(mode, seed);
@@ -67,18 +69,21 @@ fn power_fails_again_at_every_operation_of_a_restart() {
             let interrupted = world.interrupted_restart(&mut disk, nth, &mut pcg);
             let again = world.recover_on(&mut disk).unwrap();
             world.check(&again);
-            assert_eq!(again.entries, first.entries, "seed {seed}: the second restart found other entries");
+            assert_eq!(
+                again.entries, first.entries,
+                "seed {seed}: the second restart found different entries"
+            );
             cases += 1;
             if !interrupted {
                 break;
             }
         }
     }
-    assert!(cases > 100, "{cases} interrupted restarts");
+    assert!(cases > 100, "only {cases} interrupted restarts were tested");
 }
 
 #[test]
-fn the_very_first_start_may_be_interrupted_anywhere() {
+fn first_startup_can_be_interrupted_at_any_operation() {
     for (nth, seed) in (0..6).flat_map(|nth| (0..16).map(move |seed| (nth, seed))) {
         let mut disk = MemDisk::new();
         let start = |disk: &mut MemDisk| {
@@ -89,7 +94,7 @@ fn the_very_first_start_may_be_interrupted_anywhere() {
         disk.inject(nth, Fault::PowerCut);
         if start(&mut disk).is_err() {
             disk.crash(&mut Pcg::new(seed));
-            // Once the head is there, the log is: not fresh, and empty.
+            // If the head block was written, the WAL exists and is empty, but is no longer new.
             let recovered = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
             assert_eq!(recovered.last(), EntryId::default());
             if recovered.fresh {
@@ -100,7 +105,7 @@ fn the_very_first_start_may_be_interrupted_anywhere() {
 }
 
 #[test]
-fn an_orderly_stop_is_known_as_one() {
+fn graceful_shutdown_is_detected() {
     for mode in MODES {
         let mut world = World::new(mode, 7);
         for _ in 0..100 {
@@ -118,6 +123,6 @@ fn an_orderly_stop_is_known_as_one() {
         assert!(clean.clean && clean.warnings.is_empty(), "{:?}", clean.warnings);
         world.restart();
         let dirty = world.recover_on(&mut world.disk.clone()).unwrap();
-        assert!(!dirty.clean, "a new start is not a stop");
+        assert!(!dirty.clean, "reopening the WAL must clear the shutdown mark");
     }
 }

@@ -1,4 +1,4 @@
-//! The log on real files: what recovery and opening do through the blocking driver.
+//! Tests recovery, opening and truncation of the WAL on real files, using blocking I/O.
 
 use bytes::Bytes;
 use engine::disk::Disk;
@@ -17,7 +17,7 @@ fn run(writer: &mut Writer, disk: &mut FileDisk) {
 }
 
 #[test]
-fn a_log_survives_its_process_and_can_be_copied_and_cut() {
+fn wal_on_real_files_can_be_reopened_copied_and_cut() {
     let root = std::env::temp_dir().join(format!("kontiki-wal-{}", std::process::id()));
     let _ = std::fs::remove_dir_all(&root);
     let config = Config {
@@ -57,7 +57,7 @@ fn a_log_survives_its_process_and_can_be_copied_and_cut() {
     let mut cut = |nonce| {
         inspect::cut(&mut disk, &mut backup, IDENTITY, EntryId::default(), Voters::Single, config, nonce)
     };
-    assert_eq!(cut(9).unwrap().entries, entries, "nothing is damaged, nothing is lost");
+    assert_eq!(cut(9).unwrap().entries, entries, "cutting an intact WAL must lose nothing");
     assert!(matches!(cut(10), Err(CutError::BackupInUse(_))));
     std::fs::remove_dir_all(&root).unwrap();
 }

@@ -1,4 +1,4 @@
-//! Logs of each format version stay readable: `fixtures/log-v1` was written by the first version.
+//! Tests that every WAL format version stays readable. `fixtures/log-v1` was written with format 1.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ fn load(name: &str) -> MemDisk {
 
 fn run(writer: &mut Writer, disk: &mut MemDisk) {
     while let Some((token, op)) = writer.poll(true) {
-        // The spare that this would make is nothing to keep.
+        // Stop before a spare file is created, because the fixture should not contain one.
         if !matches!(op, Op::Write { .. }) {
             break;
         }
@@ -42,7 +42,7 @@ fn entry(index: u64, term: u64, kind: u8, data: &'static str) -> Entry {
     Entry { term, index, kind, data: Bytes::from_static(data.as_bytes()) }
 }
 
-/// What `log-v1` holds: two starts, a conflict that was resolved, an orderly stop.
+/// Writes the WAL that `log-v1` contains: two incarnations, one replaced entry, and a graceful shutdown.
 fn write_log() -> MemDisk {
     let mut disk = MemDisk::new();
     let config = Config {
@@ -74,7 +74,7 @@ fn write_log() -> MemDisk {
 }
 
 #[test]
-fn format_1_is_read() {
+fn format_1_fixture_is_recovered() {
     let mut disk = load("log-v1");
     assert_eq!(recover::identity(&mut disk), Ok(Some(IDENTITY)));
     let recovered = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
@@ -84,42 +84,43 @@ fn format_1_is_read() {
     assert_eq!((recovered.standing, recovered.clean, recovered.start), (Standing::Sound, true, 2));
     assert_eq!(
         inspect::check(&mut disk, 0).unwrap().to_string(),
-        "log of member 8e9e05c52164694d of cluster cdf818c75aa1ebc3\n\
-         log/0000000000000001.log (20 KiB): blocks 1 to 2, starts {1}, 3 entries from 1 to 3\n\
-         log/0000000000000002.log (20 KiB): blocks 3 to 5, starts {2}, 1 entries from 3 to 3\n\
+        "WAL of member 8e9e05c52164694d of cluster cdf818c75aa1ebc3\n\
+         log/0000000000000001.log (20 KiB): blocks 1 to 2, incarnations {1}, 3 entries from 1 to 3\n\
+         log/0000000000000002.log (20 KiB): blocks 3 to 5, incarnations {2}, 1 entries from 3 to 3\n\
          the last entry is 3 of term 2\n\
-         0 spares, reported durable up to block 4\n\
-         sound"
+         0 spare files; blocks up to 4 are recorded as durable\n\
+         intact"
     );
 }
 
 #[test]
-fn format_1_is_what_is_written() {
+fn writer_output_matches_the_format_1_fixture() {
     let mut written = write_log();
     let mut kept = load("log-v1");
     assert_eq!(written.list(), kept.list());
     for (file, _) in kept.list().unwrap() {
         assert!(
             written.content(file) == kept.content(file),
-            "{file} differs: a new format needs a new number"
+            "{file} differs from the fixture; a format change needs a new version number"
         );
     }
 }
 
 #[test]
-fn a_format_of_the_future_is_refused_in_a_sentence() {
+fn unsupported_format_is_rejected_with_a_clear_error() {
     let refused = recover(&mut load("log-v99"), IDENTITY, EntryId::default(), Voters::Single).unwrap_err();
     let file = FileName::Log(1);
     assert_eq!(refused, RecoverError::Format { file, format: 99 });
     assert_eq!(
         refused.to_string(),
-        "log/0000000000000001.log has log format 99, and this version reads format 1; use the version that wrote it"
+        "WAL segment log/0000000000000001.log has format 99, but this version of Kontiki supports only \
+         format 1; use the version that wrote it"
     );
 }
 
-/// Not a test of anything: with `KONTIKI_WRITE_FIXTURES` set it writes the fixtures anew.
+/// Regenerates the fixtures if `KONTIKI_WRITE_FIXTURES` is set. Otherwise it does nothing.
 #[test]
-fn fixtures_can_be_written_again() {
+fn fixtures_are_regenerated_on_request() {
     if std::env::var_os("KONTIKI_WRITE_FIXTURES").is_none() {
         return;
     }

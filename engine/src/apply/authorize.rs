@@ -1,5 +1,7 @@
-//! Whether whoever asked for a write may have it: etcd's `apply/apply_auth.go`. Judged when it is applied, alike on all
-//! members, for a right may have gone since it was proposed.
+//! Permission checks for writes, following etcd's `apply/apply_auth.go`.
+//!
+//! Writes are authorized when they are applied, identically on every member, because a permission may have
+//! been revoked since the write was proposed. The service layer also uses [`Authorizer`] for reads.
 
 use crate::auth::permission::Access;
 use crate::auth::{Auth, By};
@@ -11,10 +13,10 @@ use crate::pager::page::ReadPages;
 use crate::request::{AlarmAction, KeyRange, Op, Put, Txn, Write};
 use crate::types::LeaseId;
 
-/// A verdict, unless something is cold.
+/// The result of a permission check. The outer error is a cache miss, and the inner error is a denial.
 type Verdict = Result<Result<(), ApiError>, Cold>;
 
-/// Goes on only if something is allowed.
+/// Returns from the enclosing function if the given check was denied.
 macro_rules! allowed {
     ($verdict:expr) => {
         if let Err(error) = $verdict {
@@ -23,8 +25,14 @@ macro_rules! allowed {
     };
 }
 
-/// Judges a write, of which `view` is what it would change. What it looks at costs the `budget`, and none of that is left out
-/// when it is used up.
+/// Checks whether `principal` may perform `write` on the state in `view`.
+///
+/// Each lease key that the check visits costs one unit of `budget`. The check always runs to completion, even
+/// if that exhausts the budget.
+///
+/// # Errors
+///
+/// The outer error is a [`CacheMiss`] on the index. The inner error is the denial to return to the client.
 pub fn check<R: ReadPages>(
     auth: &Auth,
     view: &View<'_, R>,
@@ -41,17 +49,17 @@ pub fn check<R: ReadPages>(
     verdict
 }
 
-/// Judges what somebody asks for.
+/// Checks the permissions of one principal for requests that involve several keys or a lease.
 pub struct Judge<'a, 'v, R> {
     auth: &'a Auth,
     view: &'a View<'v, R>,
     by: By<'a>,
-    /// Keys of leases that were looked at. There may be many.
+    /// The number of lease keys visited so far. A lease can have many, so they are charged to the budget.
     passed: u32,
 }
 
 impl<'a, 'v, R: ReadPages> Judge<'a, 'v, R> {
-    /// Who asks is `by`, about what `view` shows.
+    /// Creates an authorizer for `principal`. The keys attached to leases are looked up in `view`.
     pub fn new(auth: &'a Auth, view: &'a View<'v, R>, by: By<'a>) -> Self {
         Judge { auth, view, by, passed: 0 }
     }
@@ -67,12 +75,18 @@ impl<'a, 'v, R: ReadPages> Judge<'a, 'v, R> {
             }
             Write::LeaseGrant(_) => Ok(self.auth.check_known(self.by)),
             Write::LeaseRevoke(id) => self.lease(Access::Write, *id),
-            // It judges for itself.
+            // `Auth::execute` does its own permission checks.
             Write::Auth(_) => Ok(Ok(())),
         }
     }
 
-    /// A transaction, one that only reads as well: all of it counts, whatever branch it takes.
+    /// Checks a transaction, which may be read-only. All compares and both branches must be permitted,
+    /// regardless of which branch will run.
+    ///
+    /// # Errors
+    ///
+    /// The outer error is a [`CacheMiss`] on the index. The inner error is the denial to return to the
+    /// client.
     pub fn txn(&mut self, txn: &Txn<'_>) -> Verdict {
         for compare in &txn.compare {
             allowed!(self.auth.check(self.by, Access::Read, compare.keys));
@@ -93,7 +107,8 @@ impl<'a, 'v, R: ReadPages> Judge<'a, 'v, R> {
         let keys = KeyRange::new(put.key, &[]);
         allowed!(self.auth.check(self.by, Access::Write, keys));
         if put.lease != LeaseId::NONE {
-            // Whoever may attach a key may end the lease, and with it the others.
+            // Attaching a key to a lease requires write access to all of the lease's keys, as revoking it
+            // does.
             allowed!(self.lease(Access::Write, put.lease)?);
         }
         Ok(if put.prev_kv { self.auth.check(self.by, Access::Read, keys) } else { Ok(()) })
@@ -104,7 +119,12 @@ impl<'a, 'v, R: ReadPages> Judge<'a, 'v, R> {
         if prev_kv { self.auth.check(self.by, Access::Read, keys) } else { Ok(()) }
     }
 
-    /// All keys that are attached to a lease, to be read or written.
+    /// Checks that the principal has `access` to every key attached to lease `id`.
+    ///
+    /// # Errors
+    ///
+    /// The outer error is a [`CacheMiss`] on the index. The inner error is the denial to return to the
+    /// client.
     pub fn lease(&mut self, access: Access, id: LeaseId) -> Verdict {
         allowed!(self.auth.check_known(self.by));
         if !self.auth.enabled || self.auth.is_root(self.by) {

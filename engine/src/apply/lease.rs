@@ -1,4 +1,4 @@
-//! Granting, checkpointing and revoking leases (etcd's `server/lease`, what of it is replicated).
+//! Applies lease grants, checkpoints and revocations: the replicated part of etcd's `server/lease`.
 
 use std::collections::VecDeque;
 
@@ -15,10 +15,11 @@ use crate::response::Response;
 use crate::seeded::{self, Bug};
 use crate::types::LeaseId;
 
-/// Keys a revocation looks up before it deletes them: the tree cannot be changed under a scan.
+/// Maximum number of keys that a revocation collects before deleting them. It works in batches because the
+/// index cannot be modified during a scan.
 const REVOKE_BATCH: usize = 256;
 
-/// Creates a lease.
+/// Creates a lease, unless its ID is zero or in use or its TTL is too large.
 pub fn grant<W: WritePages>(store: &mut Store<W>, grant: LeaseGrant) -> Result<Answer, Cold> {
     let LeaseGrant { id, ttl } = grant;
     if id == LeaseId::NONE {
@@ -34,7 +35,7 @@ pub fn grant<W: WritePages>(store: &mut Store<W>, grant: LeaseGrant) -> Result<A
     Ok(Ok(Response::LeaseGrant { revision: store.revision(), id, ttl }))
 }
 
-/// Remembers how long leases have left. Repeated from the beginning if a page is cold, which changes nothing.
+/// Stores the remaining TTLs of leases. After a cache miss it is safe to repeat from the beginning.
 pub fn checkpoint<W: WritePages>(
     store: &mut Store<W>,
     checkpoints: Vec<LeaseCheckpoint>,
@@ -47,17 +48,18 @@ pub fn checkpoint<W: WritePages>(
     Ok(Ok(Response::LeaseCheckpoint { revision: store.revision(), checkpoints }))
 }
 
-/// A lease being revoked: its keys are deleted in ascending order, in one transaction.
+/// The resumable state of a lease revocation. It deletes the lease's keys in ascending order, in one
+/// revision.
 #[derive(Debug, Default)]
 pub struct Revoking {
-    /// Keys found and not yet deleted.
+    /// Keys that have been collected but not yet deleted.
     batch: VecDeque<Vec<u8>>,
-    /// No more keys will be found.
+    /// Whether the scan has reached the end of the lease's key list.
     exhausted: bool,
 }
 
 impl Revoking {
-    /// True when all keys are deleted and the lease is gone.
+    /// Continues the revocation. Returns true once all keys and the lease itself have been deleted.
     pub fn advance<W: WritePages>(
         &mut self,
         store: &mut Store<W>,
@@ -83,7 +85,7 @@ impl Revoking {
             if budget.0 == 0 {
                 return Ok(false);
             }
-            // Deleted keys have left the list, so it always goes on at the beginning.
+            // Deleting a key removes it from the lease's key list, so each scan starts at the beginning.
             let batch = &mut self.batch;
             self.exhausted = store.building().lease_keys(id, None, |key| {
                 batch.push_back(key.to_vec());
@@ -93,11 +95,15 @@ impl Revoking {
     }
 }
 
-/// The version of a key that its lease's list names.
+/// Returns the index entry of `key`, which is in the key list of lease `id`. Reports corruption if the entry
+/// is not live or names another lease.
 fn attached<W: WritePages>(store: &Store<W>, id: LeaseId, key: &[u8]) -> Result<KeyEntry, Cold> {
     let entry = store.building().index.get(key)?.filter(|entry| entry.is_live() && entry.lease == id);
     entry.ok_or_else(|| {
         let key = key.escape_ascii();
-        Cold::Damaged(format!("the index lists key {key} under lease {}, to which it is not attached", id.0))
+        Cold::Damaged(format!(
+            "the index lists key {key} under lease {}, but the key is not attached to it",
+            id.0
+        ))
     })
 }

@@ -1,28 +1,24 @@
-//! A committed command becomes a state change: the same one on every member, in every replay.
+//! Applies committed commands to the store.
 //!
-//! Nothing here looks at a clock, at who asked, or at anything but the command and the store. Long commands are
-//! applied in slices: [`Applying::advance`] stops when its budget is used up or something is cold, and goes on from
-//! there, with the version being built not yet published, so that no reader and no later command sees half of it.
+//! Applying is deterministic: the result depends only on the command and the store, never on a clock or on
+//! which member proposed the command. Every member and every WAL replay therefore reaches the same state.
 //!
-//! Order of checks (etcd's `apply`): alarms, then the operation's own errors.
+//! A large command is applied in *slices*, so that it does not block the event loop. [`ApplyTask::advance`]
+//! returns when its [`Budget`] is exhausted or on a cache miss, and the next call resumes from there. The new
+//! version of the store is not published in between, so neither readers nor later commands see a partly
+//! applied command.
+//!
+//! Checks run in the order of etcd's `apply` package: alarms, then permissions ([`authorize`]), then the
+//! errors of the operation itself. [`txn`] evaluates and checks transactions, and [`op`] executes single
+//! operations. Two submodules serve requests outside the log: [`read_txn`] executes read-only transactions,
+//! and [`quota`] estimates the size of a write before it is proposed.
 
-// Transactions: which branch, what must hold before the first write, how the answers fit together.
-pub mod txn;
-
-// One range, put or delete.
-pub mod step;
-
-// Granting and revoking leases.
-mod lease;
-
-// Transactions that only read, which never enter the log.
-pub mod read_txn;
-
-// What a write may add to the store.
-pub mod quota;
-
-// Who may write what.
 pub mod authorize;
+mod lease;
+pub mod op;
+pub mod quota;
+pub mod read_txn;
+pub mod txn;
 
 use bytes::Bytes;
 
@@ -38,34 +34,40 @@ use crate::request::{Alarm, AlarmAction, AlarmKind, Compact, Op, Txn, Write};
 use crate::response::{OpAnswer, Response};
 use crate::types::{LeaseId, Revision};
 use lease::Revoking;
-use step::Step;
+use op::Step;
 use txn::{Choice, Compares};
 
-/// What a client gets for a write.
+/// The outcome of a write: its response, or the error to return to the client.
 pub type Answer = Result<Response, ApiError>;
 
-/// A command being applied.
+/// The resumable state of one command that is being applied.
 #[derive(Debug)]
 pub struct Applying {
+    /// The encoded command.
     entry: Bytes,
     id: RequestId,
-    /// It is allowed: nothing that was said of that can change before it has taken effect.
+    /// Whether the alarm and permission checks have passed. They run only once, because alarms and
+    /// permissions cannot change before this command completes.
     is_allowed: bool,
-    /// Compares of the transaction read so far.
+    /// The transaction's compares that have been evaluated so far.
     compares: Compares,
-    /// Which branches the transaction takes; known once all compares are read.
+    /// The branches that the transaction takes, known once all compares have been evaluated.
     choice: Option<Choice>,
-    /// The operation under way, if one was begun.
+    /// The operation in progress, if one has started.
     step: Option<Step>,
+    /// The responses of the transaction's completed operations, in execution order.
     answers: Vec<OpAnswer>,
-    /// The lease being revoked.
+    /// The lease revocation in progress, if one has started.
     revoking: Option<Revoking>,
 }
 
 impl Applying {
-    /// Begins with a committed entry's bytes.
+    /// Creates a task for the payload of a committed entry.
     ///
-    /// Errors: the entry is too short to be a command. It was committed, so this is damage, and the process must stop.
+    /// # Errors
+    ///
+    /// Returns [`Undecodable`] if the entry is too short to be a command. The entry is committed, so this is
+    /// corruption and the process must stop.
     pub fn new(entry: Bytes) -> Result<Applying, Undecodable> {
         let id = command::request_id(&entry)?;
         let (compares, answers) = (Compares::default(), Vec::new());
@@ -81,22 +83,25 @@ impl Applying {
         })
     }
 
-    /// Who waits for the answer.
+    /// Returns the request ID of the command.
     pub fn id(&self) -> RequestId {
         self.id
     }
 
-    /// Goes on until the command is applied or the budget is used up.
+    /// Continues until the command is fully applied or `budget` is exhausted.
     ///
-    /// Errors: something is cold; or the entry is no command of a known format, which is damage or a newer version's
-    /// entry.
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a page or record must be loaded first; call again once it is loaded. The
+    /// same type reports corruption, which is fatal. That includes an entry that cannot be decoded, because
+    /// it is corrupt or was written by a newer version.
     pub fn advance<W: WritePages>(
         &mut self,
         store: &mut Store<W>,
         budget: &mut Budget,
     ) -> Result<Progress<Answer>, Cold> {
-        // Borrowed fields cannot be kept beside the bytes they borrow from, so every slice decodes again. Nearly all
-        // commands need one.
+        // The decoded command borrows from `entry` and cannot be stored next to it, so each slice decodes it
+        // again. Almost all commands finish in one slice.
         let entry = self.entry.clone();
         let Command { by, write, .. } = command::decode(&entry).map_err(|Undecodable| self.undecodable())?;
         if !self.is_allowed {
@@ -123,7 +128,7 @@ impl Applying {
 
     fn undecodable(&self) -> Cold {
         Cold::Damaged(format!(
-            "command {} is committed and not decodable: it is damaged, or a newer version of kontiki wrote it",
+            "cannot decode committed command {}: it is corrupt, or a newer version of kontiki wrote it",
             self.id.0
         ))
     }
@@ -145,6 +150,7 @@ impl Applying {
         Ok(Progress::Done(Ok(Response::LeaseRevoke { revision: store.revision(), id })))
     }
 
+    /// Applies a put or delete that is not part of a transaction.
     fn advance_single<W: WritePages>(
         &mut self,
         store: &mut Store<W>,
@@ -157,16 +163,17 @@ impl Applying {
             }
             self.step = Some(Step::new(store, &op)?);
         }
-        let step = self.step.as_mut().expect("just begun");
+        let step = self.step.as_mut().expect("the operation was started above");
         let Progress::Done(answer) = step.advance(store, budget, &op)? else { return Ok(Progress::More) };
         store.end_transaction();
         Ok(Progress::Done(Ok(match answer {
             OpAnswer::Put(put) => Response::Put(put),
             OpAnswer::DeleteRange(delete) => Response::DeleteRange(delete),
-            other => unreachable!("a put or delete answered {other:?}"),
+            other => unreachable!("a put or delete returned {other:?}"),
         })))
     }
 
+    /// Applies a transaction: evaluates the compares, checks the chosen operations, and then executes them.
     fn advance_txn<W: WritePages>(
         &mut self,
         store: &mut Store<W>,
@@ -182,13 +189,13 @@ impl Applying {
             }
             self.choice = Some(choice);
         }
-        let choice = self.choice.as_ref().expect("just decided");
+        let choice = self.choice.as_ref().expect("the branch was chosen above");
         let ops = txn::chosen(txn, choice);
         while let Some(op) = ops.get(self.answers.len()) {
             if self.step.is_none() {
                 self.step = Some(Step::new(store, op)?);
             }
-            let step = self.step.as_mut().expect("just begun");
+            let step = self.step.as_mut().expect("the operation was started above");
             let Progress::Done(answer) = step.advance(store, budget, op)? else { return Ok(Progress::More) };
             self.step = None;
             self.answers.push(answer);
@@ -200,12 +207,15 @@ impl Applying {
     }
 }
 
-/// What active alarms refuse.
+/// Returns the error with which an active alarm rejects `write`, if any.
+///
+/// CORRUPT rejects changes to keys, lease grants and revocations, and compactions. NOSPACE rejects only the
+/// writes that can grow the store.
 fn gate<W: WritePages>(store: &Store<W>, write: &Write<'_>) -> Option<ApiError> {
     let (writes, grows) = match write {
         Write::Put(_) => (true, true),
         Write::DeleteRange(_) | Write::Compact(_) => (true, false),
-        // One that was proposed counts as a write, even if its nested transactions only read.
+        // Every transaction in the log counts as a write, even one that only contains nested reads.
         Write::Txn(txn) => (true, txn::has_puts(txn)),
         Write::LeaseGrant(_) => (true, true),
         Write::LeaseRevoke(_) => (true, false),
@@ -229,7 +239,7 @@ fn apply_compact<W: WritePages>(store: &mut Store<W>, compact: Compact) -> Answe
     Ok(Response::Compact { revision: store.revision() })
 }
 
-/// Repeated from the beginning if a page is cold, which changes nothing.
+/// Applies a request of the Auth service. After a cache miss it is safe to repeat from the beginning.
 fn apply_auth<W: WritePages>(
     store: &mut Store<W>,
     by: By<'_>,

@@ -1,17 +1,18 @@
-//! What a write may add to the store, for the quota (etcd's `storage/quota.go`).
+//! Estimates how much a write can grow the store, for the storage quota (etcd's `storage/quota.go`).
 //!
-//! The quota is judged where a request comes in, by the size of this member's files. It is not judged again when the
-//! request is applied: members differ in size, and what they apply must not.
+//! The member that receives a request checks the quota against the size of its own files. The quota is not
+//! checked again at apply time, because file sizes differ between members and applying must be deterministic.
 
 use crate::request::{Op, Put, Txn, Write};
 
-/// etcd's allowance for what a version costs besides key and value, in bytes.
+/// etcd's estimate of the bytes that a version takes in addition to its key and value.
 const PUT_OVERHEAD: u64 = 256;
 
-/// etcd's allowance for a lease, in bytes.
+/// etcd's estimate of the bytes that a lease takes.
 const LEASE_COST: u64 = 64;
 
-/// Bytes a write may add; 0 for one that adds none, which a full store takes too.
+/// Returns the estimated number of bytes that `write` adds. A write that costs 0 is accepted even if the
+/// quota is exhausted.
 pub fn cost(write: &Write<'_>) -> u64 {
     match write {
         Write::Put(put) => put_cost(put),
@@ -26,7 +27,7 @@ fn put_cost(put: &Put<'_>) -> u64 {
     PUT_OVERHEAD + put.key.len() as u64 + put.value.len() as u64
 }
 
-/// The dearer of the two branches.
+/// Returns the cost of the more expensive branch.
 fn txn_cost(txn: &Txn<'_>) -> u64 {
     let branch = |ops: &[Op<'_>]| -> u64 {
         let costs = ops.iter().map(|op| match op {
@@ -46,7 +47,7 @@ mod tests {
     use crate::types::LeaseId;
 
     #[test]
-    fn the_dearer_branch_counts_and_deletes_are_free() {
+    fn transaction_costs_its_larger_branch_and_revocation_is_free() {
         let put = |len| Op::Put(Put { key: b"k", value: &[0; 1000][..len], ..Put::default() });
         let nested = Txn { success: vec![put(10)], failure: vec![put(20), put(0)], ..Txn::default() };
         let txn = Txn { success: vec![put(5)], failure: vec![Op::Txn(nested), Op::Unset], ..Txn::default() };

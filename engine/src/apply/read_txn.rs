@@ -1,7 +1,8 @@
-//! Transactions that only read: they never enter the log (etcd's `isTxnReadonly`).
+//! Executes read-only transactions, which bypass the Raft log (etcd's `isTxnReadonly`).
 //!
-//! One sees what was published when it began, however far the store has moved on meanwhile: first its compares are
-//! evaluated, then the ranges of one branch are read, all in slices.
+//! A read-only transaction sees the version of the store that was published when it began, even if later
+//! writes are applied while it runs. It first evaluates its compares and then reads the ranges of the chosen
+//! branch. Both stages are resumable and bounded by a [`Budget`].
 
 use super::txn::{self, Compares};
 use crate::auth::By;
@@ -17,22 +18,23 @@ use crate::request::{Op, Txn, Write};
 use crate::response::{OpAnswer, TxnAnswer};
 use crate::types::Revision;
 
-/// Whether a transaction is answered without the log: all operations of both branches are ranges. One that holds
-/// nested transactions is not, even if those only read.
+/// Returns whether `txn` can bypass the log, which requires all operations of both branches to be ranges.
+///
+/// A transaction that contains nested transactions does not qualify, even if they only read.
 pub fn is_read_only(txn: &Txn<'_>) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op, Op::Range(_)))
 }
 
-/// Whether a read-only transaction may be answered without asking the leader: all ranges are serializable, which is
-/// so when there are none.
+/// Returns whether a read-only transaction may be served without contacting the leader. That is the case if
+/// all of its ranges are serializable, or if it has none.
 pub fn is_serializable(txn: &Txn<'_>) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op, Op::Range(range) if range.serializable))
 }
 
-/// A read-only transaction under way.
+/// The resumable state of a read-only transaction.
 #[derive(Debug)]
 pub struct ReadTxn {
-    /// What it sees.
+    /// The current and compaction revisions at the time the transaction began.
     seen: State,
     pinned: Revision,
     stage: Stage,
@@ -40,19 +42,24 @@ pub struct ReadTxn {
 
 #[derive(Debug)]
 enum Stage {
-    /// The compares are evaluated. The transaction is kept as the log would have it: what it was read from is gone.
+    /// The compares are being evaluated. The transaction is kept as an encoded command, because the buffer
+    /// that the request borrowed from does not outlive the first call.
     Deciding(Vec<u8>, Compares),
-    /// The ranges of a branch are read.
+    /// The ranges of the chosen branch are being read.
     Reading {
         succeeded: bool,
-        /// Ranges not read yet, last first.
+        /// The ranges that remain to be read, in reverse order.
         tasks: Vec<RangeTask>,
         answers: Vec<OpAnswer>,
     },
 }
 
 impl ReadTxn {
-    /// Begins with what `view` shows.
+    /// Starts `txn` at the version of the store that `view` shows.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `txn` does not satisfy [`is_read_only`].
     pub fn new<R>(view: &View<'_, R>, txn: &Txn<'_>) -> ReadTxn {
         let seen = view.state();
         let revisions = txn.success.iter().chain(&txn.failure).filter_map(|op| match op {
@@ -65,12 +72,19 @@ impl ReadTxn {
         ReadTxn { seen, pinned, stage: Stage::Deciding(command, Compares::default()) }
     }
 
-    /// The oldest revision that it may read.
+    /// Returns the oldest revision that the transaction may read. Reclaim must keep it readable until the
+    /// transaction is done.
     pub fn pinned(&self) -> Revision {
         self.pinned
     }
 
-    /// Goes on until all ranges are read or the budget is used up.
+    /// Continues until all ranges have been read or `budget` is exhausted.
+    ///
+    /// The final result is an [`ApiError`] if a range requests a compacted or future revision.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a page or record must be loaded first; call again once it is loaded.
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -84,7 +98,7 @@ impl ReadTxn {
             }
         }
         let Stage::Reading { succeeded, tasks, answers } = &mut self.stage else {
-            unreachable!("the branch is known");
+            unreachable!("the compares have been evaluated");
         };
         while let Some(task) = tasks.last_mut() {
             match task.advance(view, budget)? {
@@ -98,7 +112,7 @@ impl ReadTxn {
     }
 }
 
-/// Goes on with the compares until the branch is known, and begins to read that.
+/// Continues evaluating the compares. Once the branch is known, returns the stage that reads its ranges.
 fn decide<R: ReadPages>(
     view: &View<'_, R>,
     seen: State,
@@ -107,11 +121,11 @@ fn decide<R: ReadPages>(
     budget: &mut Budget,
 ) -> Result<Progress<Result<Stage, ApiError>>, Cold> {
     let Ok(Write::Txn(txn)) = command::decode(command).map(|command| command.write) else {
-        unreachable!("a transaction was encoded");
+        unreachable!("the command was encoded from a transaction");
     };
     let decided = compares.advance(view, view.at(seen.revision)?, &txn, budget)?;
     let Progress::Done(choice) = decided else { return Ok(Progress::More) };
-    // Revisions are judged by what it sees, too.
+    // Check the requested revisions against the state at the start of the transaction as well.
     let then = View { revision: seen.revision, compacted: seen.compacted, ..*view };
     if let Err(error) = txn::check(&then, &txn, &choice)? {
         return Ok(Progress::Done(Err(error)));

@@ -1,8 +1,9 @@
-//! Transactions: which branch, what must hold before the first write, how the answers fit together.
+//! Evaluates the compares of a transaction, checks the chosen operations, and assembles the response.
 //!
-//! All compares, those of nested transactions too, look at the state before the outermost transaction (etcd's
-//! `server/etcdserver/txn`), so the whole path is known before anything is written. Then everything on the path that
-//! could fail is checked, again against that state. After that nothing fails.
+//! All compares, including those of nested transactions, see the state before the outermost transaction, as
+//! in etcd's `server/etcdserver/txn`. The *path*, meaning the branch taken at every nesting level, is
+//! therefore known before anything is written. [`check`] then verifies every operation on the path. If it
+//! passes, execution cannot fail, so a transaction never has to be rolled back.
 
 use crate::error::ApiError;
 use crate::mvcc::Cold;
@@ -14,12 +15,12 @@ use crate::request::{Compare, CompareResult, CompareTarget, Filter, KeyRange, Op
 use crate::response::{OpAnswer, TxnAnswer};
 use crate::types::{LeaseId, Revision};
 
-/// Which branch each transaction takes.
+/// The branch taken by a transaction and by each transaction nested in that branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choice {
-    /// All compares held.
+    /// Whether all compares held, which selects the success branch.
     pub succeeded: bool,
-    /// Choices of the nested transactions of the branch, in order.
+    /// The choices of the nested transactions in the chosen branch, in order.
     nested: Vec<Choice>,
 }
 
@@ -29,28 +30,35 @@ impl Choice {
     }
 }
 
-/// Compares on the path, evaluated in slices: what is known so far.
+/// The resumable state of evaluating the compares of a transaction.
 ///
-/// The state before the transaction does not change meanwhile, so results stay good.
+/// The state before the transaction does not change between calls, so earlier results remain valid.
 #[derive(Debug, Default)]
 pub struct Compares {
-    /// Results in order of the path.
+    /// The results so far, in evaluation order.
     results: Vec<bool>,
-    /// The compare of a range under way.
+    /// The compare over a key range that is in progress, if any.
     range: Option<ComparingRange>,
 }
 
+/// The state of a compare over a key range.
 #[derive(Debug)]
 struct ComparingRange {
     walk: Walk,
-    /// No key was met yet.
+    /// Whether the scan has found no key yet.
     empty: bool,
-    /// All keys met so far satisfy it.
+    /// Whether all keys found so far satisfy the compare.
     holds: bool,
 }
 
 impl Compares {
-    /// Goes on until the path is known or the budget is used up. `at` is the state before the transaction.
+    /// Continues until the path is known or `budget` is exhausted.
+    ///
+    /// `at` is the point in the history just before the transaction. Every call must pass the same `txn`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a page or record must be loaded first; call again once it is loaded.
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -62,12 +70,12 @@ impl Compares {
     }
 }
 
-/// A walk down the path, passing over what is known.
+/// One traversal of a transaction from its root, which reuses the results of earlier traversals.
 struct Deciding<'d, 'v, R> {
     view: &'d View<'v, R>,
     at: At,
     compares: &'d mut Compares,
-    /// Compares passed.
+    /// The number of compares that this traversal has visited.
     nth: usize,
     budget: &'d mut Budget,
 }
@@ -91,6 +99,7 @@ impl<R: ReadPages> Deciding<'_, '_, R> {
         Ok(Progress::Done(choice))
     }
 
+    /// Evaluates the next compare on the path, or returns its stored result.
     fn next_holds(&mut self, compare: &Compare<'_>) -> Result<Progress<bool>, Cold> {
         let nth = self.nth;
         self.nth += 1;
@@ -111,7 +120,7 @@ impl<R: ReadPages> Deciding<'_, '_, R> {
         Ok(progress)
     }
 
-    /// Whether all keys of a range satisfy a compare.
+    /// Evaluates whether all keys in the compare's range satisfy it.
     fn range_holds(&mut self, compare: &Compare<'_>) -> Result<Progress<bool>, Cold> {
         let at = self.at;
         let range = self.compares.range.get_or_insert_with(|| {
@@ -134,6 +143,7 @@ impl<R: ReadPages> Deciding<'_, '_, R> {
     }
 }
 
+/// Evaluates `compare` for one key. For a missing key, numeric fields are zero and a value compare fails.
 fn holds_for<R: ReadPages>(
     view: &View<'_, R>,
     compare: &Compare<'_>,
@@ -149,7 +159,8 @@ fn holds_for<R: ReadPages>(
         CompareTarget::Unknown(_) => std::cmp::Ordering::Equal,
         CompareTarget::Value(given) => {
             let Some(found) = found else { return Ok(false) };
-            let record = view.history.record(found.seq)?.expect("a version that exists has its record");
+            let record =
+                view.history.record(found.seq)?.expect("a visible version must have a history record");
             budget.charge(given.len());
             record.fields().value.cmp(given)
         }
@@ -163,11 +174,15 @@ fn holds_for<R: ReadPages>(
     })
 }
 
-/// Checks everything on the path that could fail.
+/// Checks that every operation on the chosen path can be executed.
 ///
-/// Almost all of it is judged by the state before the transaction, as in etcd. The exception is what etcd dies of: a
-/// put that keeps the old value of a key which a delete before it, one without an end that the overlap rules
-/// do not see, takes away.
+/// Operations are checked in execution order against the state before the transaction. A put that keeps part
+/// of the current version also needs that version to still exist when the put runs.
+///
+/// # Errors
+///
+/// The outer error is a [`CacheMiss`] on the index. The inner error is the first failure, to be returned to
+/// the client: a missing key or lease, or a compacted or future revision.
 pub fn check<R: ReadPages>(
     view: &View<'_, R>,
     txn: &Txn<'_>,
@@ -198,17 +213,25 @@ fn keeps_something(put: &Put<'_>) -> bool {
 fn check_op<R: ReadPages>(view: &View<'_, R>, op: &Op<'_>) -> Result<Result<(), ApiError>, Cold> {
     match op {
         Op::Range(range) => Ok(check_revision(view, range.revision)),
-        // etcd asks for the key first here, and for the lease first outside a transaction.
+        // To match etcd's errors, check the key before the lease. `check_single` uses the opposite order.
         Op::Put(put) => {
             check_kept(view, put)?.map_or_else(|error| Ok(Err(error)), |()| check_lease(view, put))
         }
         Op::DeleteRange(_) => Ok(Ok(())),
-        Op::Txn(_) => unreachable!("a nested transaction is checked operation by operation"),
+        Op::Txn(_) => unreachable!("nested transactions are flattened before they are checked"),
         Op::Unset => Ok(Err(ApiError::KeyNotFound)),
     }
 }
 
-/// Checks a put or delete outside a transaction.
+/// Checks a put or delete that is not part of a transaction.
+///
+/// # Errors
+///
+/// The outer error is a [`CacheMiss`] on the index. The inner error reports a missing lease or key.
+///
+/// # Panics
+///
+/// Panics if `op` is a nested transaction.
 pub fn check_single<R: ReadPages>(view: &View<'_, R>, op: &Op<'_>) -> Result<Result<(), ApiError>, Cold> {
     match op {
         Op::Put(put) => {
@@ -218,7 +241,10 @@ pub fn check_single<R: ReadPages>(view: &View<'_, R>, op: &Op<'_>) -> Result<Res
     }
 }
 
-/// Inside a transaction a negative revision is not simply "now", as it is outside: one below the compaction fails.
+/// Checks the revision of a range inside a transaction.
+///
+/// Outside a transaction, any negative revision means the current one. Here, as in etcd, a negative revision
+/// fails if it is below the compaction revision.
 fn check_revision<R>(view: &View<'_, R>, asked: i64) -> Result<(), ApiError> {
     match asked {
         _ if asked > view.revision.0 => Err(ApiError::FutureRevision),
@@ -228,34 +254,42 @@ fn check_revision<R>(view: &View<'_, R>, asked: i64) -> Result<(), ApiError> {
     }
 }
 
-/// A put that keeps something of a key needs the key.
+/// Checks that the key exists if the put keeps its current value or lease.
 fn check_kept<R: ReadPages>(view: &View<'_, R>, put: &Put<'_>) -> Result<Result<(), ApiError>, Cold> {
     Ok(if keeps_something(put) && view.get(put.key)?.is_none() { Err(ApiError::KeyNotFound) } else { Ok(()) })
 }
 
-/// A put that attaches its key to a lease needs the lease.
+/// Checks that the lease exists if the put names one.
 fn check_lease<R: ReadPages>(view: &View<'_, R>, put: &Put<'_>) -> Result<Result<(), ApiError>, Cold> {
     let exists = put.lease == LeaseId::NONE || view.lease(put.lease)?.is_some();
     Ok(if exists { Ok(()) } else { Err(ApiError::LeaseNotFound) })
 }
 
-/// The operations on the path, nested ones in their place, in order of execution.
+/// Returns the operations on the path in execution order, with nested transactions flattened.
+///
+/// # Panics
+///
+/// Panics if `choice` was not computed for `txn`.
 pub fn chosen<'t, 'a>(txn: &'t Txn<'a>, choice: &Choice) -> Vec<&'t Op<'a>> {
     let (mut ops, mut nested) = (Vec::new(), choice.nested.iter());
     for op in choice.branch(txn) {
         match op {
-            Op::Txn(txn) => ops.extend(chosen(txn, nested.next().expect("a choice a nested transaction"))),
+            Op::Txn(txn) => ops.extend(chosen(txn, nested.next().expect("missing choice for a nested txn"))),
             op => ops.push(op),
         }
     }
     ops
 }
 
-/// Puts the answers of [`chosen`] operations back into the shape of the transaction.
+/// Builds the nested response of `txn` from the flat list of responses to its [`chosen_ops`].
+///
+/// # Panics
+///
+/// Panics if `choice` was not computed for `txn`, or if the numbers of responses and operations differ.
 pub fn assemble(txn: &Txn<'_>, choice: &Choice, answers: Vec<OpAnswer>, revision: Revision) -> TxnAnswer {
     let mut answers = answers.into_iter();
     let answer = fill(txn, choice, &mut answers, revision);
-    assert!(answers.next().is_none(), "an answer without its operation");
+    assert!(answers.next().is_none(), "there are more responses than operations");
     answer
 }
 
@@ -268,15 +302,15 @@ fn fill(
     let mut nested = choice.nested.iter();
     let ops = choice.branch(txn).iter().map(|op| match op {
         Op::Txn(txn) => {
-            let choice = nested.next().expect("a choice a nested transaction");
+            let choice = nested.next().expect("missing choice for a nested txn");
             OpAnswer::Txn(fill(txn, choice, answers, revision))
         }
-        _ => answers.next().expect("an answer an operation"),
+        _ => answers.next().expect("there are fewer responses than operations"),
     });
     TxnAnswer { revision, succeeded: choice.succeeded, ops: ops.collect() }
 }
 
-/// Whether any branch could make the store grow.
+/// Returns whether any branch at any nesting level contains a put, and so could grow the store.
 pub fn has_puts(txn: &Txn<'_>) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Txn(nested) => has_puts(nested),

@@ -1,42 +1,53 @@
-//! What becomes of a request: an answer, and perhaps other users and roles. Order of checks and errors are etcd's
-//! (`server/auth/store.go`).
+//! Executes requests of the Auth service.
+//!
+//! The checks, their order and their errors follow etcd's `server/auth/store.go`.
 
 use super::permission::{Access, Permission};
 use super::{Auth, AuthRequest, By, ROOT, Role, User};
 use crate::error::ApiError;
 
-/// What is answered.
+/// The response to an [`AuthRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthAnswer {
-    /// It is done.
+    /// The request succeeded and returns no data.
     Done,
-    /// Whether anybody is asked who it is, and the auth revision.
+    /// Whether authentication is enabled, and the auth revision.
     Status(bool, u64),
-    /// A token, and whose it is.
+    /// The random prefix of a new token, and the name of the authenticated user.
     Token(String, String),
-    /// Names of users, or of roles.
+    /// A list of user names or role names.
     Names(Vec<String>),
-    /// The rights of a role.
+    /// The permissions of a role.
     Permissions(Vec<Permission>),
 }
 
-/// Whose tokens are good no more.
+/// The tokens that a request invalidates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Forgotten {
-    /// Nobody's.
+    /// No token is invalidated.
     #[default]
     None,
-    /// A user's.
+    /// All tokens of the named user are invalidated.
     User(String),
-    /// Everybody's.
+    /// All tokens are invalidated.
     All,
 }
 
-/// Longest row of a user or a role: tens of thousands of rights, and far below what the index takes.
+/// Maximum encoded size of a user or role. It allows tens of thousands of permissions and is far below the
+/// largest row that the index can store.
 const ROW_BYTES_MAX: usize = 16 << 20;
 
 impl Auth {
-    /// Answers a request. With the answer come the users and roles after it, if it changed them, and whose tokens go.
+    /// Authorizes and executes `request` without modifying `self`.
+    ///
+    /// Returns the response, the new state if the request changed it, and the tokens to invalidate. Requests
+    /// need the `root` role, except that any caller may authenticate and users may read their own account and
+    /// roles.
+    ///
+    /// # Errors
+    ///
+    /// Returns etcd's error if the principal is not permitted or the request is invalid in the current state,
+    /// and [`ApiError::RequestTooLarge`] if a user or role would exceed 16 MiB.
     pub fn answer(
         &self,
         by: By<'_>,
@@ -78,7 +89,12 @@ impl Auth {
         Ok((AuthAnswer::Done, after, forgotten))
     }
 
-    /// The hash that the password of a user must fit.
+    /// Returns the hash against which the password of user `name` must be verified.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::AuthNotEnabled`] if authentication is disabled, [`ApiError::AuthFailed`] if the
+    /// user does not exist, and [`ApiError::NoPasswordUser`] if the user has no password.
     pub fn password_of(&self, name: &str) -> Result<&[u8], ApiError> {
         if !self.enabled {
             return Err(ApiError::AuthNotEnabled);
@@ -96,6 +112,7 @@ impl Auth {
         self.users.get(name).ok_or(ApiError::UserNotFound)
     }
 
+    /// Applies a modifying request to `self` and updates the auth revision.
     fn change(&mut self, request: &AuthRequest<'_>) -> Result<Forgotten, ApiError> {
         use AuthRequest::*;
         let before = (self.users.clone(), self.roles.clone());
@@ -161,7 +178,7 @@ impl Auth {
                     return Err(ApiError::InvalidAuthManagement);
                 }
                 self.role_mut(name)?.grant(granted);
-                // It counts as a change even if it was there.
+                // The auth revision increases even if the role already had this permission.
                 self.revision += 1;
                 return Ok(forgotten);
             }
@@ -174,14 +191,15 @@ impl Auth {
                 }
             }
             Status | Authenticate(..) | UserGet(_) | UserList | RoleGet(_) | RoleList => {
-                unreachable!("{request:?} changes nothing")
+                unreachable!("{request:?} is a read-only request")
             }
         }
         self.revision += u64::from(before != (self.users.clone(), self.roles.clone()));
         Ok(forgotten)
     }
 
-    /// While anybody is asked who it is there must be somebody who may say so.
+    /// Rejects the removal of the `root` user or role while authentication is enabled, because no user could
+    /// administer the cluster afterwards.
     fn protect(&self, is_root: bool) -> Result<(), ApiError> {
         if self.enabled && is_root { Err(ApiError::InvalidAuthManagement) } else { Ok(()) }
     }
@@ -196,7 +214,8 @@ impl Auth {
 }
 
 impl Role {
-    /// Adds a right. One to the same keys is replaced if it is the first that begins with its key, as in etcd.
+    /// Adds a permission. As in etcd, it replaces an existing permission for the same range only if that is
+    /// the first one with this start key.
     fn grant(&mut self, granted: &Permission) {
         let place = self.permissions.partition_point(|held| held.key < granted.key);
         match self.permissions.get_mut(place) {

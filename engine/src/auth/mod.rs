@@ -1,25 +1,19 @@
-//! Users, roles, and what they may do: etcd's `server/auth`, as far as it is replicated.
+//! Users, roles and permissions: the replicated part of etcd's `server/auth`.
 //!
-//! All of it is in memory, and in one small table of the index (`record`). Changes come through the log and are applied
-//! alike everywhere (`change`); so are the checks of writes, for a right may have gone while a write was on its way. Reads
-//! are checked where they are served. Passwords are hashed and compared outside, tokens are a member's own (`tokens`).
+//! The whole state is held in memory in an [`Auth`] and persisted in a metadata table of the index
+//! ([`record`]). Each [`AuthRequest`] goes through the Raft log and is applied identically on every member.
+//! Writes are also authorized at apply time, because a permission may be revoked while a write is in flight.
+//! Reads are authorized by the member that serves them. Password hashing and verification happen outside this
+//! crate, and each member keeps its own table of [`tokens`].
 //!
-//! Every change raises the *auth revision*. Whoever asks does so by the revision at which it was known who that is, and one
-//! that is older than the newest change is told so, and comes again.
+//! Every change to users or roles increments the *auth revision*. A [`Principal`] carries the auth revision
+//! at which it was authenticated. If that is older than the current one, access to keys fails with
+//! [`ApiError::AuthOldRevision`] and the client retries.
 
-// Sets of keys.
-pub mod permission;
-
-// What is asked of the Auth service.
-pub mod request;
-
-// What becomes of it.
 mod change;
-
-// Rows of the index.
+pub mod permission;
 pub mod record;
-
-// Who a token stands for.
+pub mod request;
 pub mod tokens;
 
 use std::collections::BTreeMap;
@@ -31,60 +25,67 @@ use permission::{Access, Permission};
 pub use change::{AuthAnswer, Forgotten};
 pub use request::AuthRequest;
 
-/// The user, and the role, that may do everything.
+/// The name of the administrative user and of the role that grants all permissions.
 pub const ROOT: &str = "root";
 
-/// Somebody who may be let in.
+/// A user account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    /// The hash of the password; empty if there is none that would do.
+    /// The password hash. It is empty if the user has no usable password.
     pub password: Vec<u8>,
-    /// It is let in by a certificate alone.
+    /// Whether the user was created without a password and can only authenticate with a client certificate.
     pub no_password: bool,
-    /// In order.
+    /// The names of the user's roles, sorted.
     pub roles: Vec<String>,
 }
 
-/// A set of rights.
+/// A set of permissions that can be granted to users.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Role {
-    /// In order of their keys.
+    /// The permissions, sorted by their first key.
     pub permissions: Vec<Permission>,
 }
 
-/// Who asks.
+/// The identity on whose behalf a request is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum By<'a> {
-    /// Somebody who did not say.
+    /// A caller that presented no credentials.
     Nobody,
-    /// A user, known for it when the store was at this auth revision.
+    /// A user name, and the auth revision at which the user was authenticated.
     User(&'a str, u64),
-    /// The member itself.
+    /// The member itself, for internal requests such as lease expiry. It has all permissions.
     Member,
 }
 
-/// All users and roles.
+/// The complete authentication state: all users and roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Auth {
-    /// Whether anybody is asked who it is.
+    /// Whether authentication is enabled.
     pub enabled: bool,
-    /// Changes so far, and one.
+    /// The auth revision. It starts at 1 and increases with every change to users or roles, and when
+    /// authentication is disabled.
     pub revision: u64,
-    /// By name.
+    /// The users, by name.
     pub users: BTreeMap<String, User>,
-    /// By name.
+    /// The roles, by name.
     pub roles: BTreeMap<String, Role>,
 }
 
 impl Default for Auth {
-    /// Of a store that was never asked about it.
+    /// Returns the state of a store in which authentication has never been configured.
     fn default() -> Auth {
         Auth { enabled: false, revision: 1, users: BTreeMap::new(), roles: BTreeMap::new() }
     }
 }
 
 impl Auth {
-    /// Whether somebody may do what only administrators may.
+    /// Checks that `principal` may perform administrative operations, which requires the `root` role.
+    ///
+    /// # Errors
+    ///
+    /// If authentication is enabled, returns [`ApiError::UserEmpty`] for an anonymous caller,
+    /// [`ApiError::UserNotFound`] for an unknown user, and [`ApiError::PermissionDenied`] for a user without
+    /// the `root` role.
     pub fn check_admin(&self, by: By<'_>) -> Result<(), ApiError> {
         if !self.enabled {
             return Ok(());
@@ -100,12 +101,21 @@ impl Auth {
         }
     }
 
-    /// Whether somebody has said who it is.
+    /// Checks that the caller has presented credentials.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::UserEmpty`] if authentication is enabled and `principal` is anonymous.
     pub fn check_known(&self, by: By<'_>) -> Result<(), ApiError> {
         if self.enabled && by == By::Nobody { Err(ApiError::UserEmpty) } else { Ok(()) }
     }
 
-    /// Whether what is known of who asks is from before the newest change of rights.
+    /// Checks that users and roles have not changed since `principal` was authenticated.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::AuthOldRevision`] if authentication is enabled and the principal's auth revision
+    /// is older than the current one.
     pub fn check_revision(&self, by: By<'_>) -> Result<(), ApiError> {
         match by {
             By::User(_, revision) if self.enabled && revision < self.revision => {
@@ -115,7 +125,13 @@ impl Auth {
         }
     }
 
-    /// Whether somebody may read or write all of these keys.
+    /// Checks that `principal` has `access` to all of `keys`. The permissions of a user's roles are combined.
+    ///
+    /// # Errors
+    ///
+    /// If authentication is enabled, returns [`ApiError::UserEmpty`] for an anonymous caller,
+    /// [`ApiError::AuthOldRevision`] for an outdated principal, and [`ApiError::PermissionDenied`] if the
+    /// user does not exist or lacks the permission.
     pub fn check(&self, by: By<'_>, access: Access, keys: KeyRange<'_>) -> Result<(), ApiError> {
         let name = match by {
             _ if !self.enabled => return Ok(()),
@@ -137,14 +153,15 @@ impl Auth {
         }
     }
 
-    /// Whether somebody may do everything, so that nothing need be looked at one by one.
+    /// Returns whether `principal` has all permissions, so that per-key checks can be skipped. This is true
+    /// for every principal while authentication is disabled.
     pub fn is_root(&self, by: By<'_>) -> bool {
         self.check_admin(by).is_ok()
     }
 }
 
 impl User {
-    /// Whether it has a role.
+    /// Returns whether the user has been granted `role`.
     pub fn has(&self, role: &str) -> bool {
         self.roles.binary_search_by(|held| held.as_str().cmp(role)).is_ok()
     }

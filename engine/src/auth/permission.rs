@@ -1,67 +1,70 @@
-//! Sets of keys that roles grant. Grants that touch or overlap count as one, as in etcd's `range_perm_cache.go`.
+//! Permissions on key ranges.
+//!
+//! Granted ranges that overlap or are adjacent count as one range, as in etcd's `range_perm_cache.go`.
 
 use crate::request::{KeyRange, RangeEnd};
 
-/// What may be done; the numbers are `authpb.Permission.Type`.
+/// A kind of access to keys. The discriminants are those of `authpb.Permission.Type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Reading.
+    /// Read access.
     Read = 0,
-    /// Writing.
+    /// Write access.
     Write = 1,
-    /// Both.
+    /// Read and write access.
     ReadWrite = 2,
 }
 
 impl Access {
-    /// The access with a number.
+    /// Converts an `authpb.Permission.Type` value. Returns `None` if it is not defined.
     pub fn of(number: u8) -> Option<Access> {
         [Access::Read, Access::Write, Access::ReadWrite].into_iter().find(|access| *access as u8 == number)
     }
 
-    /// Whether who may do this may do `asked`, which is reading or writing.
+    /// Returns whether this access includes `requested`, which is either `Read` or `Write`.
     pub fn covers(self, asked: Access) -> bool {
         self == asked || self == Access::ReadWrite
     }
 }
 
-/// A right to some keys.
+/// A permission to access a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permission {
-    /// To do what.
+    /// The kind of access that is granted.
     pub access: Access,
-    /// The first of them.
+    /// The first key of the range.
     pub key: Vec<u8>,
-    /// As in requests.
+    /// The end of the range, with the same meaning as `range_end` in a request.
     pub range_end: Vec<u8>,
 }
 
 impl Permission {
-    /// Which keys.
+    /// Returns the keys that the permission applies to.
     pub fn keys(&self) -> KeyRange<'_> {
         KeyRange::new(&self.key, &self.range_end)
     }
 
-    /// Whether it is a right to anything.
+    /// Returns whether the key is non-empty and the range contains at least one key.
     pub fn is_sound(&self) -> bool {
         let ordered = matches!(&self.range_end[..], [] | [0]) || self.range_end > self.key;
         !self.key.is_empty() && ordered
     }
 }
 
-/// Whether all of the keys that are `asked` for are granted.
+/// Returns whether the union of the `granted` ranges contains every key in `requested`.
 pub fn cover<'a>(mut granted: impl Iterator<Item = KeyRange<'a>>, asked: KeyRange<'_>) -> bool {
     if asked.end == RangeEnd::Single {
-        // A lease may have thousands of them.
+        // Avoid allocating and sorting here: this runs once per key for a lease, which may have thousands.
         return granted.any(|keys| keys.contains(asked.key));
     }
     let mut granted: Vec<(&[u8], End)> = granted.map(|keys| (keys.key, End::of(keys))).collect();
     granted.sort();
     let (mut next, end) = (End::Before(asked.key.to_vec()), End::of(asked));
     if next >= end {
-        // There are no such keys, but whoever may read nothing there hears that first, as in etcd.
+        // The requested range is empty or inverted. As in etcd, it is denied unless a granted range spans it.
         return granted.iter().any(|(from, to)| End::Before(from.to_vec()) < end && *to > next);
     }
+    // Extend the covered prefix of the requested range until it is complete or there is a gap.
     for (from, to) in granted {
         if next >= end || End::Before(from.to_vec()) > next {
             break;
@@ -71,7 +74,7 @@ pub fn cover<'a>(mut granted: impl Iterator<Item = KeyRange<'a>>, asked: KeyRang
     next >= end
 }
 
-/// The first key behind a range.
+/// The exclusive end of a range, ordered so that an unbounded end is greater than any key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Before(Vec<u8>),

@@ -1,5 +1,7 @@
-//! Users and roles as rows of the index, in the forms of etcd's own buckets (`authpb.User`, `authpb.Role`), so that a
-//! snapshot copies them.
+//! Stores users and roles as rows of the index.
+//!
+//! The values are the protobuf messages that etcd keeps in its own buckets (`authpb.User` and `authpb.Role`),
+//! so the same encoding serves for etcd snapshot files. Sizes are in bytes.
 //!
 //! ```text
 //! table Auth   's'         ->  enabled 1, auth revision 8, big endian
@@ -11,30 +13,31 @@ use super::permission::{Access, Permission};
 use super::{Auth, Role, User};
 use crate::mvcc::wire::{put_bytes_field, put_int_field, put_varint, read_varint};
 
+/// The key of the row that holds the enabled flag and the auth revision.
 const STATE: u8 = b's';
 
-/// What the key of a user's row begins with.
+/// The first byte of the key of a user's row.
 pub const USER: u8 = b'u';
 
-/// What the key of a role's row begins with.
+/// The first byte of the key of a role's row.
 pub const ROLE: u8 = b'r';
 
-/// Key and value.
+/// An encoded row: its key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
-/// A row as it was read.
+/// A decoded row of the auth table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// Whether anybody is asked, and the auth revision.
+    /// Whether authentication is enabled, and the auth revision.
     State(bool, u64),
-    /// A user.
+    /// A user and its name.
     User(String, User),
-    /// A role.
+    /// A role and its name.
     Role(String, Role),
 }
 
 impl Auth {
-    /// What the rows of the index say.
+    /// Builds the state from the decoded rows of the auth table.
     pub fn of_rows(rows: Vec<Entry>) -> Auth {
         let mut auth = Auth::default();
         for row in rows {
@@ -47,7 +50,7 @@ impl Auth {
         auth
     }
 
-    /// All rows; none of a store that was never asked about it.
+    /// Encodes the state as rows. The default state has no rows.
     pub fn rows(&self) -> Vec<Row> {
         let mut rows = Vec::new();
         if *self != Auth::default() {
@@ -61,7 +64,7 @@ impl Auth {
     }
 }
 
-/// Reads a row; none if it is none.
+/// Decodes a row of the auth table. Returns `None` if it is malformed.
 pub fn parse_row(key: &[u8], value: &[u8]) -> Option<Entry> {
     let (&table, name) = key.split_first()?;
     let name = std::str::from_utf8(name).ok()?.to_owned();
@@ -76,7 +79,8 @@ pub fn parse_row(key: &[u8], value: &[u8]) -> Option<Entry> {
     })
 }
 
-/// `authpb.User`: name 1, password 2, roles 3, options 4 with `no_password` 1.
+/// Encodes an `authpb.User`. Its field numbers are name 1, password 2, roles 3 and options 4, in which
+/// `no_password` is field 1.
 pub fn encode_user(name: &str, user: &User) -> Vec<u8> {
     let mut out = Vec::new();
     put_bytes_field(&mut out, 1, name.as_bytes());
@@ -88,7 +92,8 @@ pub fn encode_user(name: &str, user: &User) -> Vec<u8> {
     out
 }
 
-/// `authpb.Role`: name 1, permissions 2, each with type 1, key 2 and range_end 3.
+/// Encodes an `authpb.Role`. Its field numbers are name 1 and permissions 2. A permission has type 1, key 2
+/// and `range_end` 3.
 pub fn encode_role(name: &str, role: &Role) -> Vec<u8> {
     let mut out = Vec::new();
     put_bytes_field(&mut out, 1, name.as_bytes());
@@ -102,20 +107,21 @@ pub fn encode_role(name: &str, role: &Role) -> Vec<u8> {
     out
 }
 
-/// A field that is there even when it is empty.
+/// Appends a length-delimited protobuf field, even if `bytes` is empty.
 fn put_message(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     out.push(field << 3 | 2);
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// A field: an integer, or bytes.
+/// The value of a protobuf field: a varint or a length-delimited byte string.
 enum Field<'a> {
     Int(u64),
     Bytes(&'a [u8]),
 }
 
-/// Gives each field of a message to `take`; none if it is no message, or `take` does not know one.
+/// Calls `visit` with the number and value of each field of a protobuf message. Returns `None` if the message
+/// is malformed or `visit` rejects a field.
 fn fields<'a>(mut bytes: &'a [u8], mut take: impl FnMut(u8, Field<'a>) -> Option<()>) -> Option<()> {
     while let Some((&tag, rest)) = bytes.split_first() {
         let (number, rest) = read_varint(rest)?;

@@ -1,54 +1,56 @@
-//! What is asked of the Auth service, once passwords are hashed.
+//! Requests of the Auth service in the form in which they are replicated, with passwords already hashed.
 
 use super::permission::{Access, Permission};
 
-/// A request, as it stands in the log.
+/// A request of the Auth service, as stored in the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthRequest<'a> {
-    /// From here on everybody must say who it is.
+    /// Enables authentication.
     Enable,
-    /// Nobody must any more.
+    /// Disables authentication.
     Disable,
-    /// Must anybody?
+    /// Returns whether authentication is enabled, and the auth revision.
     Status,
-    /// A user wants a token that begins with these letters. The password fitted this hash, when it was compared.
+    /// Issues a token. The fields are the user name, the random prefix of the token, and the hash against
+    /// which the password was verified. The request fails if the user's hash has changed since then.
     Authenticate(&'a str, &'a str, &'a [u8]),
-    /// A new user, the hash of its password, and whether it has none on purpose.
+    /// Adds a user. The fields are the name, the password hash and the `no_password` option.
     UserAdd(&'a str, &'a [u8], bool),
-    /// The roles of a user.
+    /// Returns the roles of the named user.
     UserGet(&'a str),
-    /// All users.
+    /// Lists the names of all users.
     UserList,
-    /// A user goes.
+    /// Deletes the named user.
     UserDelete(&'a str),
-    /// A user gets a new password, of which this is the hash.
+    /// Changes a password. The fields are the user name and the new password hash.
     UserChangePassword(&'a str, &'a [u8]),
-    /// A user gets a role.
+    /// Grants a role to a user. The fields are the user name and the role name.
     UserGrantRole(&'a str, &'a str),
-    /// A user loses a role.
+    /// Revokes a role from a user. The fields are the user name and the role name.
     UserRevokeRole(&'a str, &'a str),
-    /// A new role.
+    /// Adds a role with this name.
     RoleAdd(&'a str),
-    /// The rights of a role.
+    /// Returns the permissions of the named role.
     RoleGet(&'a str),
-    /// All roles.
+    /// Lists the names of all roles.
     RoleList,
-    /// A role goes.
+    /// Deletes the named role and revokes it from all users.
     RoleDelete(&'a str),
-    /// A role gets a right; none was named, if there is none.
+    /// Grants a permission to the named role. The permission is `None` if the client omitted it.
     RoleGrant(&'a str, Option<Permission>),
-    /// A role loses its right to exactly these keys, `key` and `range_end`.
+    /// Revokes a permission. The fields are the role name and the permission's exact `key` and `range_end`.
     RoleRevoke(&'a str, &'a [u8], &'a [u8]),
 }
 
-/// The parts of a request: a number for what it is, three texts, and one more number.
+/// The uniform shape in which a [`command`](crate::command) stores a request: a tag for the variant, three
+/// byte strings and a one-byte argument. Unused fields are empty or zero.
 pub type Parts<'a> = (u8, [&'a [u8]; 3], u8);
 
-/// No permission.
+/// The argument byte of a `RoleGrant` without a permission.
 const NONE: u8 = 255;
 
 impl<'a> AuthRequest<'a> {
-    /// For the log.
+    /// Splits the request into the fields that are written to the log.
     pub fn parts(&self) -> Parts<'_> {
         use AuthRequest::*;
         let none: &[u8] = &[];
@@ -78,7 +80,7 @@ impl<'a> AuthRequest<'a> {
         }
     }
 
-    /// The inverse; none if these are the parts of nothing.
+    /// Reverses [`AuthRequest::to_parts`]. Returns `None` if no request has this encoding.
     pub fn of_parts((kind, texts, number): Parts<'a>) -> Option<AuthRequest<'a>> {
         use AuthRequest::*;
         let [name, second, third] = texts;
@@ -108,7 +110,7 @@ impl<'a> AuthRequest<'a> {
             16 => RoleRevoke(name, second, third),
             _ => return None,
         };
-        // What says more than it means was not written by this.
+        // Accept only the canonical encoding, in which unused fields are empty.
         (request.parts() == (kind, texts, number)).then_some(request)
     }
 }

@@ -1,4 +1,4 @@
-//! Rules of users and roles, row by row as etcd answers them.
+//! Tests of users, roles, permissions and tokens. The expected errors are etcd's.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ fn may(access: Access, key: &str, range_end: &str) -> Option<Permission> {
     Some(Permission { access, key: key.into(), range_end: range_end.into() })
 }
 
-/// Requests of the member itself, which may do everything; all but the last must be answered.
+/// Returns the state after the member itself has executed `requests`, all of which must succeed.
 fn after(requests: &[AuthRequest<'_>]) -> Auth {
     requests.iter().fold(Auth::default(), |auth, request| {
         let (_, after, _) =
@@ -20,7 +20,8 @@ fn after(requests: &[AuthRequest<'_>]) -> Auth {
     })
 }
 
-/// `root`, and `ann` who may read `a` to `c`, write `b`, and everything from `x` on.
+/// Returns a state with authentication enabled and two users: `root` and `ann`. The user `ann` may read
+/// `[a, c)`, write `b`, and read and write all keys from `x` on.
 pub(crate) fn enabled() -> Auth {
     use AuthRequest::*;
     after(&[
@@ -40,7 +41,7 @@ pub(crate) fn enabled() -> Auth {
 }
 
 #[test]
-fn rights_of_all_roles_count_together() {
+fn permissions_of_all_roles_are_combined() {
     let auth = enabled();
     assert_eq!((auth.enabled, auth.revision), (true, 12));
     let check = |access, key: &str, end: &str, allowed: bool| {
@@ -59,13 +60,13 @@ fn rights_of_all_roles_count_together() {
     let keys = KeyRange::new(b"b", b"");
     assert_eq!(auth.check(By::Nobody, Access::Read, keys), Err(ApiError::UserEmpty));
     assert_eq!(auth.check(By::User("ann", 11), Access::Read, keys), Err(ApiError::AuthOldRevision));
-    assert_eq!(auth.check(By::User("who", 12), Access::Read, keys), Err(ApiError::PermissionDenied));
-    assert_eq!(auth.check_admin(By::User("who", 12)), Err(ApiError::UserNotFound));
+    assert_eq!(auth.check(By::User("eve", 12), Access::Read, keys), Err(ApiError::PermissionDenied));
+    assert_eq!(auth.check_admin(By::User("eve", 12)), Err(ApiError::UserNotFound));
     assert_eq!(Auth::default().check(By::Nobody, Access::Write, keys), Ok(()));
 }
 
 #[test]
-fn grants_cover_only_without_gaps() {
+fn granted_ranges_cover_a_request_only_without_gaps() {
     let covers = |granted: &[(&'static str, &'static str)], key: &str, end: &str| {
         let granted = granted.iter().map(|(key, end)| KeyRange::new(key.as_bytes(), end.as_bytes()));
         cover(granted, KeyRange::new(key.as_bytes(), end.as_bytes()))
@@ -80,7 +81,7 @@ fn grants_cover_only_without_gaps() {
 }
 
 #[test]
-fn refusals_are_etcds() {
+fn invalid_requests_get_etcds_errors() {
     use AuthRequest::*;
     let check = |auth: &Auth, by, request: AuthRequest<'_>, expected: ApiError| {
         assert_eq!(auth.answer(by, &request).unwrap_err(), expected, "{request:?}");
@@ -107,7 +108,7 @@ fn refusals_are_etcds() {
     check(&on, By::Member, RoleDelete(ROOT), ApiError::InvalidAuthManagement);
     check(&on, By::Member, UserRevokeRole(ROOT, ROOT), ApiError::InvalidAuthManagement);
     check(&on, By::Nobody, Authenticate("ann", "", b""), ApiError::NoPasswordUser);
-    check(&on, By::Nobody, Authenticate("who", "", b""), ApiError::AuthFailed);
+    check(&on, By::Nobody, Authenticate("eve", "", b""), ApiError::AuthFailed);
     check(&on, By::Nobody, Authenticate(ROOT, "", b"an older hash"), ApiError::AuthFailed);
     assert!(on.answer(By::Nobody, &Authenticate(ROOT, "letters", b"hash")).is_ok());
     assert!(on.answer(By::User("ann", 12), &UserGet("ann")).is_ok());
@@ -115,7 +116,7 @@ fn refusals_are_etcds() {
 }
 
 #[test]
-fn only_changes_raise_the_revision() {
+fn only_changes_increment_the_auth_revision() {
     use AuthRequest::*;
     let auth = enabled();
     let same = [Enable, Status, UserList, UserGrantRole("ann", "some"), RoleGet("some")];
@@ -127,7 +128,7 @@ fn only_changes_raise_the_revision() {
 }
 
 #[test]
-fn rows_and_requests_come_back() {
+fn rows_and_requests_round_trip() {
     let auth = enabled();
     let rows = auth.rows().into_iter().map(|(key, value)| parse_row(&key, &value).unwrap());
     assert_eq!(Auth::of_rows(rows.collect()), auth);
@@ -145,8 +146,8 @@ fn rows_and_requests_come_back() {
 }
 
 #[test]
-fn a_token_lives_as_long_as_it_is_shown() {
-    #[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
+fn token_expires_unless_it_is_used() {
+    #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
     let (start, life) = (Instant::now(), Duration::from_secs(300));
     let mut tokens = Tokens::new(life, 6);
     tokens.add(start, "old.6".into(), "ann".into());
@@ -165,13 +166,13 @@ fn a_token_lives_as_long_as_it_is_shown() {
 }
 
 #[test]
-fn a_role_does_not_outgrow_its_row() {
+fn role_cannot_exceed_the_row_size_limit() {
     let long = "k".repeat(1 << 20);
     let mut auth = after(&[AuthRequest::RoleAdd("all")]);
     let refused = (0..20).find_map(|number| {
         let grant = AuthRequest::RoleGrant("all", may(Access::Read, &format!("{number}{long}"), ""));
         match auth.answer(By::Member, &grant) {
-            Ok((_, changed, _)) => auth = changed.expect("it is a new right"),
+            Ok((_, changed, _)) => auth = changed.expect("a new permission changes the state"),
             Err(error) => return Some((number, error)),
         }
         None
@@ -179,5 +180,5 @@ fn a_role_does_not_outgrow_its_row() {
     assert_eq!(refused, Some((15, ApiError::RequestTooLarge)));
     let first = format!("0{long}");
     let revoke = AuthRequest::RoleRevoke("all", first.as_bytes(), b"");
-    assert!(auth.answer(By::Member, &revoke).is_ok(), "there is a way back");
+    assert!(auth.answer(By::Member, &revoke).is_ok(), "a full role must still allow revocation");
 }

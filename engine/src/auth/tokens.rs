@@ -1,19 +1,22 @@
-//! Who a token stands for: etcd's simple tokens. Every member hears of each through the log and keeps it in memory, until
-//! nobody has shown it for a time; a restart forgets all.
+//! The table of etcd's simple tokens, which maps each token to its user.
+//!
+//! A token has the form `PREFIX.INDEX`, where `INDEX` is the Raft index of the `Authenticate` entry that
+//! created it. Every member learns of the token by applying that entry and keeps it in memory until it has
+//! been unused for the token TTL. Tokens do not survive a restart.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use super::Forgotten;
 
-/// The tokens of a member.
+/// The simple tokens that one member knows.
 #[derive(Debug)]
 pub struct Tokens {
     by_text: HashMap<String, Token>,
     time_to_live: Duration,
-    /// The last entry of the log when the member was started.
+    /// The index of the last log entry when the member started.
     started_behind: u64,
-    /// When old ones were looked for.
+    /// The time at which expired tokens were last removed.
     looked_at: Option<Instant>,
 }
 
@@ -23,17 +26,19 @@ struct Token {
     until: Instant,
 }
 
-/// How often old ones are looked for.
+/// Minimum time between two sweeps for expired tokens.
 const LOOK_AFTER: Duration = Duration::from_secs(1);
 
 impl Tokens {
-    /// None yet. One that nobody shows is good for so long. What entries up to `started_behind` made is forgotten, even if
-    /// they are applied once more: nobody knows when it was shown last.
+    /// Creates an empty table. A token expires when it has been unused for `time_to_live`.
+    ///
+    /// Tokens created by entries up to `last_index_at_start` are ignored even if those entries are replayed,
+    /// because the time of their last use is unknown.
     pub fn new(time_to_live: Duration, started_behind: u64) -> Tokens {
         Tokens { by_text: HashMap::new(), time_to_live, started_behind, looked_at: None }
     }
 
-    /// A user has a new token.
+    /// Adds the token `text` for `user`. Also removes expired tokens, at most once per second.
     pub fn add(&mut self, now: Instant, text: String, user: String) {
         if entry_of(&text).is_some_and(|entry| entry <= self.started_behind) {
             return;
@@ -45,14 +50,14 @@ impl Tokens {
         self.by_text.insert(text, Token { user, until: now + self.time_to_live });
     }
 
-    /// Whose token it is, if it is good; it is good for a while again.
+    /// Returns the user of the token `text` and restarts its TTL, or `None` if it is unknown or expired.
     pub fn show(&mut self, now: Instant, text: &str) -> Option<&str> {
         let token = self.by_text.get_mut(text).filter(|token| token.until > now)?;
         token.until = now + self.time_to_live;
         Some(&token.user)
     }
 
-    /// Some are good no more.
+    /// Removes the tokens that an auth request has invalidated.
     pub fn forget(&mut self, forgotten: &Forgotten) {
         match forgotten {
             Forgotten::None => {}
@@ -62,7 +67,7 @@ impl Tokens {
     }
 }
 
-/// The entry of the log that made a token, by its text; none if it is no token.
+/// Returns the index of the log entry that created the token `text`, or `None` if the token is malformed.
 pub fn entry_of(text: &str) -> Option<u64> {
     text.rsplit_once('.')?.1.parse().ok()
 }

@@ -1,11 +1,16 @@
-//! Log files through glommio: direct IO, several writes in flight, each durable by its own completion.
+//! WAL I/O for the io_uring backend, using glommio.
 //!
-//! A driver by name. Only the log is written through here: whole blocks at block offsets of zero-written files, which
-//! never extend. Everything else goes through [`file`](super::file) on background threads.
+//! Files are opened for direct I/O, and several writes may be in flight at once. With `O_DSYNC`, each write
+//! is durable when it completes. Only the WAL is written this way: its writes are whole aligned blocks in
+//! preallocated, zero-filled files that never grow. All other files are accessed through
+//! [`file`](super::file) on background threads.
 //!
-//! Two rules of glommio 0.9 shape it: the first direct file a thread opens decides for its device whether completions
-//! can be polled, so files are opened for reading and writing and are never empty; and a write that is given
-//! up keeps its buffer until it lands, so a write's future is never dropped.
+//! Two properties of glommio 0.9 affect this module:
+//!
+//! - The first direct-I/O file that a thread opens on a device determines whether completions for that device
+//!   can be polled. Files are therefore opened for both reading and writing, and are never empty.
+//! - An abandoned write keeps its buffer until the kernel has finished it. The future of a write is therefore
+//!   never dropped.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,33 +22,49 @@ use glommio::io::{DmaFile, OpenOptions};
 use super::record::Recorder;
 use super::{DiskError, Durability, FileName, Op, Outcome, Output};
 
-/// The log's directory on this executor.
+/// Writes and syncs WAL segments on the current glommio executor.
 #[derive(Debug)]
 pub struct DmaLog {
     directory: PathBuf,
     open: RefCell<BTreeMap<FileName, Rc<DmaFile>>>,
-    /// Files are opened with O_DSYNC.
+    /// Whether files are opened with `O_DSYNC`.
     synced: bool,
     recorder: Option<Recorder>,
 }
 
 impl DmaLog {
-    /// Log files in `directory`. With `synced`, every write is durable by its completion. A `recorder` notes them.
+    /// Creates a backend for the WAL segments in `directory`. Files are opened on first use.
+    ///
+    /// If `synced` is true, every write is durable when it completes. If a `recorder` is given, every
+    /// operation is recorded.
     pub fn new(directory: PathBuf, synced: bool, recorder: Option<Recorder>) -> DmaLog {
         DmaLog { directory, open: RefCell::default(), synced, recorder }
     }
 
-    /// Carries out a write or a sync of a log file.
+    /// Executes a write or a sync of a WAL segment.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the file cannot be opened, the operation fails, or a write is short.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `op` is neither a write nor a sync, or if the durability of a write does not match the
+    /// `synced` argument of [`DmaWal::new`].
     pub async fn run(&self, op: Op) -> Outcome {
         let context = op.to_string();
         let begun = self.recorder.as_ref().map(|recorder| (recorder, recorder.begin(&op)));
         let outcome = match op {
             Op::Write { file, offset, data, durability } => {
-                assert_eq!(self.synced, durability == Durability::Synced, "one mode a run: {context}");
+                assert_eq!(
+                    self.synced,
+                    durability == Durability::Synced,
+                    "write durability does not match the WAL's sync mode: {context}"
+                );
                 self.write(file, offset, &data).await
             }
             Op::Sync { file } => self.sync(file).await,
-            _ => unreachable!("{context} is not for the log's driver"),
+            _ => unreachable!("the WAL backend supports only writes and syncs, not: {context}"),
         };
         if let Some((recorder, begun)) = begun {
             recorder.end(begun, outcome.is_ok());
@@ -60,7 +81,7 @@ impl DmaLog {
             true => Ok(()),
             false => Err(std::io::Error::new(
                 std::io::ErrorKind::WriteZero,
-                format!("{written} of {} bytes were written", data.len()),
+                format!("short write: {written} of {} bytes", data.len()),
             )),
         }
     }
@@ -73,18 +94,20 @@ impl DmaLog {
         if let Some(handle) = self.open.borrow().get(&file) {
             return Ok(Rc::clone(handle));
         }
-        let path = self.directory.join(file.path().file_name().expect("log files have names"));
+        let path = self.directory.join(file.path().file_name().expect("a WAL path ends in a file name"));
         let mut options = OpenOptions::new();
         options.read(true).write(true);
         if self.synced {
             options.custom_flags(libc::O_DSYNC);
         }
         let handle = Rc::new(options.dma_open(path).await?);
-        // Two writes may have opened it at once; both go to the same file.
+        // A concurrent write may have opened the file in the meantime. Both handles refer to the same file,
+        // so the first one is kept.
         Ok(Rc::clone(self.open.borrow_mut().entry(file).or_insert(handle)))
     }
 
-    /// The file was renamed or removed; what was open under its name is not it any more.
+    /// Drops the cached handle for `file`. Call this when the file is renamed or deleted, so that a later
+    /// file of the same name is opened afresh.
     pub fn forget(&self, file: FileName) {
         self.open.borrow_mut().remove(&file);
     }

@@ -1,9 +1,9 @@
-//! Files of a data directory, one blocking operation at a time: what opening, recovery and background threads
-//! use.
+//! Blocking access to the files of a data directory, for startup, recovery and background threads.
 //!
-//! It goes through the page cache; the log's own writes, with direct IO, have a driver of their own. A driver
-//! by name: it is one of the few places that touch files.
-#![allow(clippy::disallowed_methods, reason = "this is the driver that opens files for the cores")]
+//! I/O goes through the page cache. A running server writes its WAL with direct I/O instead, through
+//! [`dma`](super::dma) or [`thread`](super::thread). This is one of the few modules in the engine that may
+//! access the file system.
+#![allow(clippy::disallowed_methods, reason = "this I/O backend opens files on behalf of the state machines")]
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -21,39 +21,50 @@ use super::writeback::Paced;
 use super::zeroes;
 use super::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
 
-/// Open files kept at most; all are forgotten when there are more.
+/// The maximum number of cached file handles. The whole cache is cleared when it is full.
 const HANDLES_MAX: usize = 64;
 
-/// A data directory. A clone is the same one, for another thread.
+/// A [`Disk`] backed by a data directory on the local file system.
 ///
-/// Open files belong to the directory and not to a clone: a file that one thread removes must not live on in what another
-/// has open, and take room, or be written to when there is a new one of its name.
+/// Clones refer to the same directory and can be moved to other threads. They share one cache of open files.
+/// With separate caches, a file deleted by one thread could stay open in another, where it would keep
+/// occupying disk space and receive writes meant for a new file of the same name.
 #[derive(Clone, Debug)]
 pub struct FileDisk {
     root: PathBuf,
-    /// Where log files lie.
+    /// The directory of the WAL segments, which may be outside `root`.
     log: PathBuf,
     handles: Arc<Mutex<Handles>>,
     removal: Removal,
 }
 
-/// Open files.
+/// The cache of open files that all clones of a [`FileDisk`] share.
 #[derive(Debug, Default)]
 struct Handles {
     files: BTreeMap<FileName, Arc<Paced>>,
-    /// Names that changed their meaning: what was opened before such a change is not kept after it.
+    /// The number of renames and deletions so far. A handle is not cached if this number changed while the
+    /// file was being opened, because the name may now refer to another file.
     changes: u64,
 }
 
 impl FileDisk {
-    /// Opens the data directory at `root`, and makes it and its subdirectories if they are missing.
+    /// Opens the data directory at `root`, creating it and its subdirectories if they are missing.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a directory cannot be created or synced.
     pub fn open(root: impl Into<PathBuf>) -> Result<FileDisk, DiskError> {
         let root = root.into();
         let log = root.join("log");
         FileDisk::with_log(root, log)
     }
 
-    /// The same for a data directory whose log lies elsewhere, in `log`.
+    /// Opens the data directory at `root` with its WAL in a separate directory, creating any directories that
+    /// are missing.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a directory cannot be created or synced.
     pub fn with_log(root: impl Into<PathBuf>, log: impl Into<PathBuf>) -> Result<FileDisk, DiskError> {
         let disk = FileDisk::existing(root, log);
         let made = || -> io::Result<()> {
@@ -68,26 +79,27 @@ impl FileDisk {
         Ok(disk)
     }
 
-    /// A data directory whose subdirectories are there: nothing is made.
+    /// Opens a data directory and a WAL directory that already exist. Nothing is created or checked.
     pub fn existing(root: impl Into<PathBuf>, log: impl Into<PathBuf>) -> FileDisk {
         FileDisk { root: root.into(), log: log.into(), handles: Arc::default(), removal: Removal::begin() }
     }
 
-    /// Where the files of a directory of the data directory are.
+    /// Returns the path of the subdirectory `name`, taking a separate WAL directory into account.
     fn directory(&self, name: &str) -> PathBuf {
         if name == "log" { self.log.clone() } else { self.root.join(name) }
     }
 
     fn path(&self, file: FileName) -> PathBuf {
         let relative = file.path();
-        let directory = relative.parent().and_then(Path::to_str).expect("names of ours are UTF-8");
-        self.directory(directory).join(relative.file_name().expect("every file has a name"))
+        let directory = relative.parent().and_then(Path::to_str).expect("data file paths are valid UTF-8");
+        self.directory(directory).join(relative.file_name().expect("a data file path ends in a file name"))
     }
 
     fn handles(&self) -> MutexGuard<'_, Handles> {
-        self.handles.lock().expect("nobody panics with it")
+        self.handles.lock().expect("the handle cache lock is not poisoned")
     }
 
+    /// Returns the cached handle for `file`, opening the file if necessary.
     fn handle(&self, file: FileName) -> io::Result<Arc<Paced>> {
         let changes = {
             let handles = self.handles();
@@ -96,7 +108,7 @@ impl FileDisk {
             }
             handles.changes
         };
-        // Others go on with their files meanwhile.
+        // The lock is not held while the file is opened, so that other threads are not blocked.
         let opened = OpenOptions::new().read(true).write(true).open(self.path(file))?;
         let opened = Arc::new(Paced::new(opened));
         if self.handles().changes == changes {
@@ -130,7 +142,7 @@ impl FileDisk {
             Op::Sync { file } => self.handle(*file)?.file.sync_data()?,
             Op::Read { file, offset, len, .. } => {
                 let handle = self.handle(*file)?;
-                // Checked first: a length out of damaged bytes must not allocate.
+                // Check the length before allocating, because it may have been decoded from corrupt data.
                 if offset.saturating_add(*len as u64) > handle.file.metadata()?.len() {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
@@ -155,15 +167,18 @@ impl FileDisk {
                 if matches!(to, FileName::Log(_))
                     && let Ok(handle) = self.handle(*to)
                 {
-                    // What a start has read of it is in the way of direct writes (`zeroes`). Only advice.
+                    // Recovery may have read this file into the page cache, and cached pages slow down direct
+                    // writes (see the `zeroes` module). The call is only advice, so errors are ignored.
                     let _ = fadvise(&handle.file, 0, None, Advice::DontNeed);
                 }
             }
             Op::Remove { file } => {
-                // Whoever reads it goes on, and closes it last.
+                // Keep the file open across the unlink so that its space can be freed gradually. If another
+                // thread is still reading it, that thread's handle is the last to be closed.
                 let handle = self.handle(*file)?;
                 let removed = fs::remove_file(self.path(*file));
-                // If somebody else did, this would keep its room.
+                // Drop the cached handle even if the unlink failed. If the file was already deleted by other
+                // means, the handle would keep its space allocated.
                 let mut handles = self.handles();
                 handles.changes += 1;
                 handles.files.remove(file);
@@ -178,8 +193,10 @@ impl FileDisk {
         Ok(Output::Done)
     }
 
-    /// Writes zeroes, so that later writes change no file system metadata. What a full disk cut short goes
-    /// away. Keys, values and password hashes are for nobody else on the host to read.
+    /// Creates a file and fills it with zeroes, so that later writes do not change file system metadata.
+    ///
+    /// If the file cannot be filled, for example because the disk is full, it is deleted again. Its mode is
+    /// 0600 because it will hold keys, values and password hashes.
     fn create(&self, file: FileName, len: u64) -> io::Result<()> {
         let path = self.path(file);
         let created = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
@@ -188,7 +205,7 @@ impl FileDisk {
             .and_then(|()| zeroes::write(&handle, len))
             .and_then(|()| handle.file.sync_all());
         if let Err(error) = filled {
-            // The first error is the one that tells; a leftover is removed at the next open.
+            // Report the original error. If the deletion fails too, the next startup removes the file.
             let _ = fs::remove_file(&path);
             return Err(error);
         }
@@ -204,14 +221,22 @@ impl FileDisk {
     }
 }
 
-/// Bytes that this process may still write to the file system of `file`.
+/// Returns the number of bytes that this process can still write to the file system that contains `file`. For
+/// root, this includes the reserved blocks.
+///
+/// # Errors
+///
+/// Returns the error of `fstatvfs`.
 pub fn free_bytes(file: &File) -> io::Result<u64> {
     let found = fstatvfs(file)?;
     let blocks = if geteuid().is_root() { found.f_bfree } else { found.f_bavail };
     Ok(blocks.saturating_mul(found.f_frsize))
 }
 
-/// Whether a file may become so long. Who waits for room asks again and again, and must not fill each time what there is.
+/// Fails with `StorageFull` unless the file system has `len` free bytes.
+///
+/// A caller that is waiting for free space retries repeatedly. Without this check, every attempt would fill
+/// the remaining space before failing.
 fn ask_for_room(file: &File, len: u64) -> io::Result<()> {
     match free_bytes(file)? < len {
         true => Err(io::ErrorKind::StorageFull.into()),
@@ -259,7 +284,7 @@ mod tests {
     use super::*;
     use crate::disk::read;
 
-    /// A directory of its own for `test`, removed at the end.
+    /// A temporary directory for one test, deleted on drop.
     struct Scratch(PathBuf);
 
     impl Scratch {
@@ -277,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_made_written_renamed_and_removed() {
+    fn files_can_be_created_written_renamed_and_removed() {
         let scratch = Scratch::new("files");
         let mut disk = FileDisk::open(&scratch.0).unwrap();
         let (spare, log) = (FileName::LogSpare(1), FileName::Log(1));
@@ -294,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_for_their_owner_alone() {
+    fn files_are_accessible_only_to_their_owner() {
         let scratch = Scratch::new("modes");
         let mut disk = FileDisk::open(&scratch.0).unwrap();
         for file in [FileName::Log(1), FileName::History(1), FileName::Index] {
@@ -305,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn the_room_of_a_removed_file_is_given_back_piece_by_piece() {
+    fn deleted_file_is_truncated_gradually() {
         let scratch = Scratch::new("removal");
         let mut disk = FileDisk::open(&scratch.0).unwrap();
         let file = FileName::History(1);
@@ -315,7 +340,10 @@ mod tests {
         assert_eq!(disk.list().unwrap(), []);
         let (mut lens, begun) = (vec![5 << 20], Instant::now());
         while *lens.last().unwrap() > 1 << 20 {
-            assert!(begun.elapsed().as_secs() < 60, "it still has {lens:?}");
+            assert!(
+                begun.elapsed().as_secs() < 60,
+                "the deleted file was not truncated; observed lengths: {lens:?}"
+            );
             lens.push(held.metadata().unwrap().len());
         }
         lens.dedup();
@@ -323,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn many_cached_writes_are_all_there() {
+    fn cached_writes_can_be_read_back() {
         let scratch = Scratch::new("cached");
         let mut disk = FileDisk::open(&scratch.0).unwrap();
         let file = FileName::History(1);
@@ -339,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_thread_removes_is_gone_for_all() {
+    fn deleting_a_file_closes_it_in_every_clone() {
         let scratch = Scratch::new("clones");
         let mut one = FileDisk::open(&scratch.0).unwrap();
         let mut other = one.clone();
@@ -347,7 +375,7 @@ mod tests {
         one.run(Op::Create { file, len: 4096 }).unwrap();
         assert_eq!(read(&mut other, file, 0, 1).unwrap(), &b"\0"[..]);
         one.run(Op::Remove { file }).unwrap();
-        assert!(other.handles().files.is_empty(), "an open file would keep its room");
+        assert!(other.handles().files.is_empty(), "an open handle would keep the file's space allocated");
         one.run(Op::Create { file, len: 4096 }).unwrap();
         let data = Bytes::from_static(b"new");
         other.run(Op::Write { file, offset: 0, data, durability: Durability::Synced }).unwrap();
@@ -355,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_said_with_file_and_offset() {
+    fn errors_name_the_operation_file_and_offset() {
         let scratch = Scratch::new("errors");
         let mut disk = FileDisk::open(&scratch.0).unwrap();
         disk.run(Op::Create { file: FileName::Log(1), len: 4096 }).unwrap();

@@ -1,14 +1,16 @@
-//! A disk in memory that can lose power: what unit tests and the simulator run on.
+//! An in-memory disk that can simulate power failures, for unit tests and the simulator.
 //!
-//! It keeps two images of each file: what reads see and what is stable. Writes that are in flight or wait for
-//! a sync stand between them, and [`MemDisk::crash`] lets any subset of their 512-byte units survive.
-//! Directory operations are atomic: at a crash one in flight has happened or has not. This is the contract of
-//! [`super`], neither kinder nor harsher; lies of a drive (lost and misdirected writes, rot) come only by
-//! injection.
+//! The disk keeps two images of each file: the contents that reads observe, and the contents that are
+//! durable. Writes that are in flight or not yet synced are tracked separately, and [`MemDisk::crash`] lets
+//! an arbitrary subset of their 512-byte sectors survive. Directory operations are atomic: one that is in
+//! flight during a crash either happens entirely or not at all.
 //!
-//! It has two faces: [`Disk::run`] carries out one operation at once; [`MemDisk::submit`] and
-//! [`MemDisk::complete`] keep many in flight and complete them in the order the caller chooses. Nothing here
-//! is random by itself.
+//! This is exactly the contract of the [`disk`](super) module. Faults that violate the contract (lost writes,
+//! misdirected writes and bit rot) occur only when a test injects them.
+//!
+//! There are two ways to use the disk. [`Disk::run`] executes one operation immediately. [`MemDisk::submit`]
+//! and [`MemDisk::complete`] keep several operations in flight and complete them in an order that the caller
+//! chooses. All random choices come from a generator that the caller passes in.
 
 use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind};
@@ -18,46 +20,53 @@ use bytes::Bytes;
 use super::pcg::Pcg;
 use super::{Disk, DiskError, Durability, FileName, Op, Outcome, Output, Token};
 
-/// Unit that a power cut leaves whole.
+/// The number of bytes that are written atomically during a power failure.
 const SECTOR: usize = 512;
 
-/// What goes wrong with one operation.
+/// A fault that can be injected into one operation with [`MemDisk::inject`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// It fails. Parts of a write may survive all the same; after a failed sync no later sync covers the
-    /// data.
+    /// The operation fails with this error. Parts of a failed write may still survive a crash. After a failed
+    /// sync, no later sync makes the affected writes durable.
     Fail(ErrorKind),
-    /// A write or a sync reports success and nothing happens.
+    /// A write or a sync reports success but has no effect.
     LoseWrite,
-    /// A write reports success and lands at this offset of its file; a read returns what is there.
+    /// A write or a read reports success but accesses this offset of its file instead of the requested one.
     Misdirect(u64),
-    /// The machine stops: this operation stays in flight and all later ones fail, until [`MemDisk::crash`].
+    /// Power fails. This operation stays in flight and all later ones fail, until [`MemDisk::crash`] is
+    /// called.
     PowerCut,
 }
 
-/// The disk.
+/// An in-memory [`Disk`] with simulated power failures and fault injection.
 #[derive(Clone, Debug, Default)]
 pub struct MemDisk {
     files: BTreeMap<FileName, MemFile>,
     in_flight: Vec<InFlight>,
     faults: BTreeMap<u64, Fault>,
-    /// Operations submitted so far.
+    /// The number of operations submitted so far.
     operations: u64,
-    /// Orders writes and syncs.
+    /// A logical clock that orders writes relative to syncs.
     clock: u64,
+    /// The limit on the total length of all files, in bytes.
     capacity: Option<u64>,
     power_is_off: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 struct MemFile {
+    /// The contents that reads observe.
     seen: Vec<u8>,
+    /// The contents that are guaranteed to survive a power failure.
     stable: Vec<u8>,
     unsynced: Vec<Unsynced>,
 }
 
 impl MemFile {
-    /// Puts bytes, written at `at`, on stable storage; what an earlier write left unstable there is gone.
+    /// Makes `data`, written at logical time `at`, durable.
+    ///
+    /// The overlapping parts of earlier unsynced writes are discarded, so that a crash cannot apply them on
+    /// top of the newer data.
     fn make_stable(&mut self, offset: usize, data: &[u8], at: u64) {
         store(&mut self.stable, offset, data);
         let end = offset + data.len();
@@ -83,73 +92,78 @@ impl MemFile {
     }
 }
 
-/// A write that is not stable.
+/// A write that is not durable yet.
 #[derive(Clone, Debug)]
 struct Unsynced {
     offset: usize,
     data: Bytes,
-    /// When it completed; a sync submitted later covers it. `u64::MAX`: none ever will.
+    /// The logical time at which the write completed. A sync submitted later makes it durable. `u64::MAX`
+    /// means that no sync ever will.
     completed_at: u64,
-    /// When it was carried out, whether or not it succeeded.
+    /// The logical time at which the write was executed, whether or not it succeeded.
     written_at: u64,
 }
 
-/// A submitted operation.
+/// An operation that has been submitted to a [`MemDisk`] and has not completed.
 #[derive(Clone, Debug)]
 pub struct InFlight {
-    /// Its token.
+    /// The token that was submitted with the operation.
     pub token: Token,
-    /// What was asked.
+    /// The requested operation.
     pub op: Op,
     number: u64,
     submitted_at: u64,
 }
 
 impl MemDisk {
-    /// An empty disk of unlimited size.
+    /// Creates an empty disk with unlimited capacity.
     pub fn new() -> MemDisk {
         MemDisk::default()
     }
 
-    /// Limits the sum of all file lengths; what would exceed it fails with [`ErrorKind::StorageFull`].
+    /// Limits the total length of all files to `bytes`, or removes the limit. An operation that would exceed
+    /// the limit fails with [`ErrorKind::StorageFull`].
     pub fn set_capacity(&mut self, bytes: Option<u64>) {
         self.capacity = bytes;
     }
 
-    /// Operations submitted so far; the next one has this number.
+    /// Returns the number of operations submitted so far, which is also the number of the next operation.
     pub fn operations(&self) -> u64 {
         self.operations
     }
 
-    /// Lets `fault` happen to the operation with this number.
+    /// Injects `fault` into the operation with the given number. See [`MemDisk::operations`].
     pub fn inject(&mut self, operation: u64, fault: Fault) {
         self.faults.insert(operation, fault);
     }
 
-    /// Flips one bit of what is stored, as rot does.
+    /// Simulates bit rot by flipping bit `bit` (0 to 7) of the byte at `offset`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the file does not exist or `offset` is past its end.
     pub fn flip_bit(&mut self, file: FileName, offset: u64, bit: u8) {
         let file = self.files.get_mut(&file).unwrap_or_else(|| panic!("{file} does not exist"));
         file.seen[offset as usize] ^= 1 << bit;
-        // What was appended and not synced is in no other place.
+        // Data that was appended but not synced does not exist in the durable image yet.
         if let Some(byte) = file.stable.get_mut(offset as usize) {
             *byte ^= 1 << bit;
         }
     }
 
-    /// What reads of the whole file would return.
+    /// Returns the contents of `file` as reads observe them, or `None` if it does not exist.
     pub fn content(&self, file: FileName) -> Option<&[u8]> {
         self.files.get(&file).map(|file| file.seen.as_slice())
     }
 
-    /// Puts a file there, stable.
+    /// Creates or replaces `file` with `content`, which is durable immediately.
     pub fn put(&mut self, file: FileName, content: Vec<u8>) {
         self.files.insert(file, MemFile { stable: content.clone(), seen: content, unsynced: Vec::new() });
     }
 
-    /// Begins an operation; it has no effect before it completes, except that a crash may complete parts of
-    /// it.
+    /// Submits an operation. It has no effect until it completes, except that a crash may apply parts of it.
     ///
-    /// While the power is off it is forgotten.
+    /// An operation that is submitted while the power is off is discarded.
     pub fn submit(&mut self, token: Token, op: Op) {
         let number = self.operations;
         self.operations += 1;
@@ -162,34 +176,43 @@ impl MemDisk {
         self.in_flight.push(InFlight { token, op, number, submitted_at: self.clock });
     }
 
-    /// Operations in flight, in order of submission.
+    /// Returns the operations in flight, in the order in which they were submitted.
     pub fn in_flight(&self) -> &[InFlight] {
         &self.in_flight
     }
 
-    /// Completes the `nth` operation in flight.
+    /// Executes the operation at position `nth` of [`MemDisk::in_flight`] and returns its completion.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the power is off or `nth` is out of range.
     pub fn complete(&mut self, nth: usize) -> (Token, Outcome) {
-        assert!(!self.power_is_off, "nothing completes while the power is off");
+        assert!(!self.power_is_off, "cannot complete an operation while the power is off");
         let InFlight { token, op, number, submitted_at } = self.in_flight.remove(nth);
         self.clock += 1;
         let fault = self.faults.remove(&number);
         (token, self.carry_out(op, fault, submitted_at))
     }
 
-    /// The process dies and the machine does not: operations in flight happen or not, what is not synced
-    /// stays.
+    /// Simulates a process crash without a power failure.
+    ///
+    /// Each operation in flight is executed with probability one half. Unsynced data remains readable, as it
+    /// would in the page cache. Pending injected faults are cleared.
     pub fn kill(&mut self, pcg: &mut Pcg) {
         for InFlight { op, submitted_at, .. } in std::mem::take(&mut self.in_flight) {
             self.clock += 1;
             if pcg.one_in(2) {
-                // Nobody is left to hear of an error.
+                // The process is dead, so there is no caller to report an error to.
                 let _ = self.carry_out(op, None, submitted_at);
             }
         }
         self.faults.clear();
     }
 
-    /// The power fails and comes back. Any part of what was not stable survives.
+    /// Simulates a power failure followed by a reboot.
+    ///
+    /// An arbitrary subset of the sectors that were not durable survives. Pending injected faults are
+    /// cleared.
     pub fn crash(&mut self, pcg: &mut Pcg) {
         for InFlight { op, .. } in std::mem::take(&mut self.in_flight) {
             match op {
@@ -201,7 +224,7 @@ impl MemDisk {
                     }
                 }
                 Op::Create { .. } | Op::Rename { .. } | Op::Remove { .. } if pcg.one_in(2) => {
-                    // An error means that it did not happen, which is the other possibility.
+                    // If the operation fails, it did not happen, which is also a valid outcome.
                     let _ = self.carry_out(op, None, 0);
                 }
                 _ => {}
@@ -246,7 +269,7 @@ impl MemDisk {
                 Ok(Output::Done)
             }
             Op::Read { file, offset, len, enough } => {
-                // The contract allows either.
+                // The contract allows a read to omit the readahead, so exercise both cases.
                 let len = if self.clock.is_multiple_of(2) { len } else { enough };
                 let content = &self.file(file)?.seen;
                 let from = place(offset) as usize;
@@ -271,7 +294,7 @@ impl MemDisk {
                     return Err(error(ErrorKind::AlreadyExists, format!("rename {from} to {to}")));
                 }
                 self.file(from)?;
-                let file = self.files.remove(&from).expect("just looked it up");
+                let file = self.files.remove(&from).expect("the file was just found");
                 self.files.insert(to, file);
                 Ok(Output::Done)
             }
@@ -300,6 +323,7 @@ impl MemDisk {
         Ok(Output::Done)
     }
 
+    /// Fails `op` with an error of the given kind, with the side effects described at [`Fault::Fail`].
     fn fail(&mut self, op: Op, kind: ErrorKind) -> Outcome {
         let context = op.to_string();
         match op {
@@ -345,7 +369,8 @@ impl Disk for MemDisk {
     }
 }
 
-/// Copies some of a write's sectors: none, all, a prefix, or any.
+/// Copies a random subset of the sectors of `write` into `image`: none, all, a prefix, or each sector with
+/// probability one half.
 fn survive(image: &mut Vec<u8>, write: &Unsynced, pcg: &mut Pcg) {
     let sectors = write.data.len().div_ceil(SECTOR);
     let mode = pcg.below(4);
@@ -398,7 +423,7 @@ mod tests {
         disk
     }
 
-    /// Values that the byte at `offset` has after a crash, over many seeds.
+    /// Returns the distinct values that the byte at `offset` has after a crash, over 64 seeds.
     fn outcomes(disk: &MemDisk, offset: usize) -> Vec<u8> {
         let mut seen: Vec<u8> = (0..64)
             .map(|seed| {
@@ -413,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn synced_writes_survive_and_cached_ones_may() {
+    fn synced_writes_always_survive_a_crash_and_cached_writes_may_be_lost() {
         let mut disk = disk();
         disk.run(write(1, 0, Durability::Synced)).unwrap();
         disk.run(write(2, 4096, Durability::Cached)).unwrap();
@@ -425,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_covers_what_completed_before_it_was_submitted() {
+    fn sync_covers_only_writes_that_completed_before_it_was_submitted() {
         let mut disk = disk();
         disk.submit(token(1), write(1, 0, Durability::Cached));
         disk.submit(token(2), write(2, 4096, Durability::Cached));
@@ -434,11 +459,11 @@ mod tests {
         disk.complete(0).1.unwrap();
         disk.complete(0).1.unwrap();
         assert_eq!(outcomes(&disk, 0), [1]);
-        assert_eq!(outcomes(&disk, 4096), [0, 2], "completed after the sync was submitted");
+        assert_eq!(outcomes(&disk, 4096), [0, 2], "this write completed after the sync was submitted");
     }
 
     #[test]
-    fn a_failed_sync_is_not_made_good_by_a_later_one() {
+    fn later_sync_does_not_repair_a_failed_sync() {
         let mut disk = disk();
         disk.run(write(1, 0, Durability::Cached)).unwrap();
         disk.inject(disk.operations(), Fault::Fail(ErrorKind::Other));
@@ -448,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_operations_in_flight_happen_or_not() {
+    fn directory_operations_are_atomic_in_a_crash() {
         let mut disk = disk();
         disk.submit(token(1), Op::Rename { from: FILE, to: FileName::Log(2) });
         let names = |seed| {
@@ -462,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn lies_and_limits_come_by_injection() {
+    fn injected_faults_and_the_capacity_limit_take_effect() {
         let mut disk = disk();
         disk.inject(disk.operations(), Fault::LoseWrite);
         disk.run(write(1, 0, Durability::Synced)).unwrap();

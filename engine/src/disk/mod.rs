@@ -1,81 +1,79 @@
-//! The seam to storage: what the cores ask of a disk, and what a disk promises them.
+//! The interface between the engine's state machines and storage, and its implementations.
 //!
-//! A core emits an [`Op`] under a [`Token`]; a driver carries it out and reports the outcome under the same token.
-//! Operations may complete in any order. What every driver, the simulated one too, must keep to:
+//! The state machines (WAL writer, history, checkpoint and so on) perform no I/O. Each emits an [`Op`]
+//! together with a [`Token`]. An I/O backend executes the operation and reports the [`Outcome`] with the same
+//! token. Operations may complete in any order.
 //!
-//! 1. A [`Durability::Synced`] write is on stable storage when its own completion is reported, and never before. Until
-//!    then any 512-byte part of it may or may not be there after a power cut.
-//! 2. A [`Durability::Cached`] write is stable once a [`Op::Sync`] of the same file, *submitted after* the write
-//!    completed, has completed; until then parts of it may be lost, in any order.
-//! 3. `Create`, `Rename` and `Remove` report completion only after the directory is synced as well. A power cut
-//!    before that leaves the old or the new name, and no third state.
-//! 4. A failed operation is reported once and never retried by the driver: after a failed sync the page cache cannot
-//!    be trusted (the pages are marked clean), so the cores stop acknowledging and the process ends.
-//! 5. Reads see every completed write of the same file.
+//! # Contract
 //!
-//! Nothing here overwrites bytes that a durable structure relies on, and nothing assumes that more than 512 bytes
-//! are written atomically.
+//! Every backend, including the simulated one, must provide these guarantees:
+//!
+//! 1. A [`Durability::Synced`] write is on stable storage by the time its completion is reported. If power
+//!    fails before then, any subset of its 512-byte sectors may have been written.
+//! 2. A [`Durability::Cached`] write is durable once an [`Op::Sync`] of the same file has completed, provided
+//!    that the sync was *submitted after* the write completed. Until then, any part of the write may be lost.
+//! 3. `Create`, `Rename` and `Remove` complete only after the directory has been synced. If power fails
+//!    before then, the operation has either happened entirely or not at all.
+//! 4. A backend reports a failure once and never retries the operation. After a failed sync the kernel marks
+//!    the unwritten pages clean, so the page cache can no longer be trusted. The state machines then stop
+//!    acknowledging writes and the process exits.
+//! 5. A read observes every completed write to the same file.
+//!
+//! In return, the engine never overwrites bytes that a durable structure depends on, and never assumes that
+//! more than 512 bytes are written atomically.
+//!
+//! # Implementations
+//!
+//! - [`file`](mod@file) performs blocking I/O through the page cache, for startup and background threads.
+//! - [`dma`] writes the WAL with io_uring, and [`thread`] writes it from a dedicated thread where io_uring is
+//!   unavailable.
+//! - [`nowait`] reads from the page cache without blocking.
+//! - [`mem`] is an in-memory disk with fault injection for tests and the simulator. Its random choices come
+//!   from [`pcg`].
+//! - [`record`] records the operations of a real server so that tests can reconstruct the effect of a power
+//!   failure.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-// A disk in memory that can lose power: for tests and the simulator.
-pub mod mem;
-
-// The seeded random numbers that decide what such a disk loses.
-pub mod pcg;
-
-// Files of a data directory, one blocking operation at a time.
+pub mod dma;
 pub mod file;
-
-// Cached writes leave as they are made.
+pub mod mem;
+pub mod nowait;
+pub mod pcg;
+pub mod record;
+mod removal;
+pub mod thread;
 mod writeback;
-
-// New files, filled.
 mod zeroes;
 
-// The room of removed files is given back in pieces.
-mod removal;
-
-// What the page cache holds, without waiting.
-pub mod nowait;
-
-// Log files through glommio.
-pub mod dma;
-
-// Log files through a thread, where there is no io_uring.
-pub mod thread;
-
-// What all of them are asked for, on record.
-pub mod record;
-
-/// Smallest unit of offset, length and memory alignment for direct IO, in bytes.
+/// The required alignment of offsets, lengths and memory buffers for direct I/O, in bytes.
 pub const BLOCK_SIZE: usize = 4096;
 
-/// A file of the data directory.
+/// Identifies a file in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileName {
-    /// A log segment in use, by number.
+    /// A WAL segment with the given segment number.
     Log(u64),
-    /// A zero-written log segment that waits for its turn, by number.
+    /// A preallocated file that will be renamed to a WAL segment when one is needed.
     LogSpare(u64),
-    /// A history segment, by number.
+    /// A history segment with the given segment number. History segments store the versions of keys.
     History(u64),
-    /// The index.
+    /// `index.db`, which holds the pages of the B+tree index.
     Index,
-    /// Nothing but space, for when there is no other.
+    /// A placeholder file that is deleted to free space when the disk is full.
     Reserve,
-    /// Another member's state on its way here.
+    /// A Raft snapshot that is being received from another member, or is waiting to be installed.
     Incoming,
 }
 
 impl FileName {
-    /// Directories below the data directory that hold files.
+    /// The subdirectories of the data directory in which these files are stored.
     pub const DIRECTORIES: [&'static str; 2] = ["log", "history"];
 
-    /// Path relative to the data directory.
+    /// Returns the file's path relative to the data directory.
     pub fn path(self) -> PathBuf {
         match self {
             FileName::Log(n) => format!("log/{n:016x}.log").into(),
@@ -87,7 +85,7 @@ impl FileName {
         }
     }
 
-    /// The inverse of [`FileName::path`]; `None` for anything else.
+    /// Parses a path produced by [`FileName::path`]. Returns `None` for any other path.
     pub fn parse(path: &Path) -> Option<FileName> {
         let text = path.to_str()?;
         match text {
@@ -117,71 +115,76 @@ impl fmt::Display for FileName {
     }
 }
 
-/// When a write's bytes are stable.
+/// Specifies when the data of an [`Op::Write`] becomes durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// By the write's own completion (O_DSYNC).
+    /// The data is durable when the write completes, as with `O_DSYNC`.
     Synced,
-    /// By a later sync of the file.
+    /// The data is durable after a later [`Op::Sync`] of the file.
     Cached,
-    /// The same, for a long file that is written from front to back: what lies before this write may leave the page cache.
+    /// Like [`Durability::Cached`], but the backend may also drop everything before this write from the page
+    /// cache. This is meant for large files that are written sequentially.
     DropBehind,
 }
 
-/// What a core asks of the disk.
+/// A disk operation requested by a state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Writes `data` at `offset`. For log files, and for any [`Durability::Synced`] write, both are multiples of
-    /// [`BLOCK_SIZE`]. Writing beyond the end extends the file (log files never do).
+    /// Writes `data` at `offset`.
+    ///
+    /// For WAL files and for all [`Durability::Synced`] writes, the offset and the length must be multiples
+    /// of [`BLOCK_SIZE`]. A write past the end extends the file. WAL segments are preallocated and are never
+    /// extended.
     Write {
-        /// Which file.
+        /// The file to write to.
         file: FileName,
-        /// First byte written.
+        /// The offset in the file, in bytes.
         offset: u64,
-        /// What is written.
+        /// The bytes to write.
         data: Bytes,
-        /// When it is stable.
+        /// The point at which the data becomes durable.
         durability: Durability,
     },
-    /// Makes completed writes of the file stable (fdatasync).
+    /// Makes all completed writes to a file durable, as with `fdatasync`.
     Sync {
-        /// Which file.
+        /// The file to sync.
         file: FileName,
     },
-    /// Reads `len` bytes; that the file has fewer is an error.
+    /// Reads `len` bytes at `offset`. The read fails if it extends past the end of the file.
     Read {
-        /// Which file.
+        /// The file to read from.
         file: FileName,
-        /// First byte read.
+        /// The offset in the file, in bytes.
         offset: u64,
-        /// How many bytes.
+        /// The number of bytes to read, including readahead.
         len: usize,
-        /// A driver that has so many of them at hand, at most `len`, may return those alone. The rest is read ahead.
+        /// The number of bytes that the caller needs, at most `len`. The rest is readahead: a backend that
+        /// has the first `min_len` bytes in memory may return only those.
         enough: usize,
     },
-    /// Creates the file with `len` bytes, all written as zeroes and stable, and syncs the directory.
+    /// Creates a file, fills it with `len` zero bytes, and syncs both the file and its directory.
     Create {
-        /// Which file; it must not exist.
+        /// The file to create. It must not exist.
         file: FileName,
-        /// Its length in bytes.
+        /// The length of the new file, in bytes.
         len: u64,
     },
-    /// Renames a file over a name that is not in use, and syncs the directory.
+    /// Renames a file and syncs the directory.
     Rename {
-        /// Old name.
+        /// The current name of the file.
         from: FileName,
-        /// New name.
+        /// The new name, which must not be in use.
         to: FileName,
     },
-    /// Removes the file and syncs the directory.
+    /// Deletes a file and syncs the directory.
     Remove {
-        /// Which file.
+        /// The file to delete.
         file: FileName,
     },
 }
 
 impl Op {
-    /// The file the operation is about (for a rename, the old name).
+    /// Returns the file that the operation acts on. For a rename, this is the old name.
     pub fn file(&self) -> FileName {
         match *self {
             Op::Write { file, .. }
@@ -195,7 +198,7 @@ impl Op {
 }
 
 impl fmt::Display for Op {
-    /// What is asked, in words; never the bytes.
+    /// Describes the operation for error messages. The data of a write is never included.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Op::Write { file, offset, data, .. } => {
@@ -210,98 +213,107 @@ impl fmt::Display for Op {
     }
 }
 
-/// Which core an operation belongs to; completions find their way back by it.
+/// The component that issued an operation. The caller uses it to route the completion back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Owner {
-    /// The log writer.
+    /// The WAL writer.
     Log,
-    /// The history.
+    /// The history, which stores the versions of keys.
     History,
-    /// The checkpoint.
+    /// A checkpoint of the index.
     Checkpoint,
-    /// Reads of cold pages of the index.
+    /// The loader that reads index pages after a cache miss.
     Index,
-    /// Space kept for when there is no other.
+    /// The component that creates and deletes [`FileName::Reserve`].
     Reserve,
-    /// Another member's state on its way here.
+    /// The receiver of a Raft snapshot, which writes [`FileName::Incoming`].
     Incoming,
 }
 
-/// Names one outstanding operation.
+/// Identifies an operation in flight, so that its completion can be matched to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Token {
-    /// Who waits for it.
+    /// The component that is waiting for the completion.
     pub owner: Owner,
-    /// The owner's own number, never reused within a run.
+    /// A number chosen by the owner, which does not reuse it during one process run.
     pub id: u64,
 }
 
-/// Outcome of an operation.
+/// The result of a disk operation.
 pub type Outcome = Result<Output, DiskError>;
 
-/// What a successful operation returns.
+/// The value returned by a successful disk operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Nothing.
+    /// The operation succeeded and returns no data.
     Done,
-    /// The bytes of a read.
+    /// The bytes returned by an [`Op::Read`].
     Data(Bytes),
 }
 
-/// An operation the disk refused; never retried, but for [`DiskError::is_full`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A failed disk operation.
+///
+/// Failed operations are not retried, except as described at [`DiskError::is_full`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{context}: {reason}")]
 pub struct DiskError {
-    /// What was asked, in words, with file and offset.
+    /// A description of the operation, including the file and, where there is one, the offset.
     pub context: String,
-    /// What the kernel answered.
+    /// The category of the operating system's error.
     pub kind: std::io::ErrorKind,
-    /// Its text.
+    /// The operating system's error message.
     pub reason: String,
 }
 
 impl DiskError {
-    /// Wraps an error of the operating system.
+    /// Wraps an operating system error. `context` describes the operation that failed.
     pub fn new(context: impl Into<String>, error: &std::io::Error) -> DiskError {
         DiskError { context: context.into(), kind: error.kind(), reason: error.to_string() }
     }
-}
 
-impl DiskError {
-    /// Whether there was no room. A write that nobody was told of may be tried again then, with the same bytes at the same
-    /// place, because the log has what it is about; a sync never may.
+    /// Returns whether the operation failed because the disk is full or a quota is exceeded.
+    ///
+    /// After this error, a write that has not been acknowledged may be retried with the same data at the same
+    /// offset, because the WAL still holds the changes that it stores. A sync must never be retried.
     pub fn is_full(&self) -> bool {
         matches!(self.kind, std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
     }
 
-    /// Whether there was no such file.
+    /// Returns whether the operation failed because the file does not exist.
     pub fn is_missing(&self) -> bool {
         self.kind == std::io::ErrorKind::NotFound
     }
 }
 
-impl fmt::Display for DiskError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.context, self.reason)
-    }
-}
-
-impl std::error::Error for DiskError {}
-
-/// A disk that carries out one operation at a time and waits for it: what opening and recovery use, before any loop
-/// runs, and what background threads use afterwards.
+/// A blocking interface to storage that executes one operation at a time.
+///
+/// Startup and recovery use it before any event loop runs. Afterwards it is used by background threads.
 pub trait Disk {
-    /// Files present, in order of name, with their lengths. Names that are not ours are left out.
+    /// Lists the files in the data directory with their lengths in bytes, sorted by [`FileName`]. Files with
+    /// unrecognized names are omitted.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a directory cannot be read.
     fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError>;
 
-    /// Carries out `op`.
+    /// Executes `op` and waits for it to complete.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the operation fails.
     fn run(&mut self, op: Op) -> Outcome;
 }
 
-/// Reads exactly `len` bytes at `offset`.
+/// Reads exactly `len` bytes of `file` at `offset`, blocking until they are available.
+///
+/// # Errors
+///
+/// Returns an error if the read fails or extends past the end of the file.
 pub fn read(disk: &mut dyn Disk, file: FileName, offset: u64, len: usize) -> Result<Bytes, DiskError> {
     match disk.run(Op::Read { file, offset, len, enough: len })? {
         Output::Data(data) => {
-            assert_eq!(data.len(), len, "the disk returned another length than asked from {file}");
+            assert_eq!(data.len(), len, "a read of {file} returned the wrong number of bytes");
             Ok(data)
         }
         Output::Done => unreachable!("a read of {file} returned no data"),
@@ -313,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_names_round_trip_and_strangers_are_not_ours() {
+    fn file_names_round_trip_and_foreign_names_are_rejected() {
         for name in [
             FileName::Log(0),
             FileName::LogSpare(7),
@@ -324,10 +336,10 @@ mod tests {
         ] {
             assert_eq!(FileName::parse(&name.path()), Some(name));
         }
-        for stranger in
+        for foreign in
             ["member/snap/db", "log/1.log", "log/000000000000000A.log", "history/x.seg", "index.db.bak"]
         {
-            assert_eq!(FileName::parse(Path::new(stranger)), None, "{stranger}");
+            assert_eq!(FileName::parse(Path::new(foreign)), None, "{foreign}");
         }
     }
 }

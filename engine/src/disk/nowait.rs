@@ -1,10 +1,13 @@
-//! Reads that never wait: what the page cache holds is copied on the spot, anything else is left to a thread.
+//! Non-blocking reads from the kernel's page cache.
 //!
-//! A record that left our memory is most often still in the kernel's. Handing the read to a background thread then
-//! costs some thirty times the read itself: two wake-ups and a second turn. `preadv2` with RWF_NOWAIT says whether it
-//! would have to wait, and does not; so the state core may ask it. A file system that knows no such reads answers
-//! nothing here, and all reads go to the threads.
-#![allow(clippy::disallowed_methods, reason = "this is the driver that opens files for the cores")]
+//! A record that has been evicted from the server's own cache is usually still in the page cache. Handing
+//! such a read to a background thread costs about thirty times as much as the read itself, because it takes
+//! two wakeups and a second event-loop iteration. `preadv2` with `RWF_NOWAIT` returns cached data and fails
+//! instead of waiting for the disk, so the replica thread can call it directly.
+//!
+//! When the data is not cached, or the file system does not support `RWF_NOWAIT`, the caller falls back to a
+//! blocking read on a background thread.
+#![allow(clippy::disallowed_methods, reason = "this I/O backend opens files on behalf of the state machines")]
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,33 +19,40 @@ use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::FileName;
 
-/// Files of a data directory that may be looked into. To open one may wait for the disk, so that is not done here.
+/// Reads files of a data directory if the data is in the page cache, without ever blocking.
+///
+/// Opening a file can block, so the reader asks its caller to do that. See [`NowaitRead::NotOpen`].
 #[derive(Debug)]
 pub struct Peeks {
     root: PathBuf,
-    /// `None` while it is being opened.
+    /// The known files. The value is `None` while a background thread is opening the file.
     files: BTreeMap<FileName, Option<File>>,
     files_max: usize,
 }
 
-/// What a look found.
+/// The result of [`NowaitReader::read`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Peeked {
-    /// The bytes.
+    /// All requested bytes were in the page cache.
     Here(Bytes),
-    /// Not all of them are in memory, or nobody can tell.
+    /// The bytes could not be read without blocking, or the file is still being opened.
     Elsewhere,
-    /// The file is not open: a thread should [`open`] it and the result be [`Peeks::add`]ed. Said once for each file.
+    /// The file is not open. The caller should call [`open`] with this path on a background thread and pass
+    /// the result to [`NowaitReader::add`]. Further reads of the file return [`NowaitRead::Miss`] in the
+    /// meantime.
     Unopened(PathBuf),
 }
 
 impl Peeks {
-    /// Nothing is open yet. All files are forgotten when there would be more than `files_max`, which is at least 1.
+    /// Creates a reader for the data directory at `root`.
+    ///
+    /// `files_max` is the maximum number of open files and must be at least 1. When one more is needed, all
+    /// files are closed.
     pub fn new(root: PathBuf, files_max: usize) -> Peeks {
         Peeks { root, files: BTreeMap::new(), files_max }
     }
 
-    /// `len` bytes of `file`, if they are in memory. Does not block.
+    /// Reads `len` bytes of `file` at `offset` if they are in the page cache. Never blocks.
     pub fn read(&mut self, file: FileName, offset: u64, len: usize) -> Peeked {
         match self.files.get(&file) {
             Some(Some(opened)) => read(opened, offset, len).map_or(Peeked::Elsewhere, Peeked::Here),
@@ -57,20 +67,27 @@ impl Peeks {
         }
     }
 
-    /// `file` was opened. It is closed again if it was forgotten meanwhile: an open file that was removed takes room.
+    /// Adds a file that was opened in response to [`NowaitRead::NotOpen`].
+    ///
+    /// If the file has been forgotten in the meantime, it is closed instead, because it may have been deleted
+    /// and an open handle would keep its space allocated.
     pub fn add(&mut self, file: FileName, opened: File) {
         if let Some(place) = self.files.get_mut(&file) {
             *place = Some(opened);
         }
     }
 
-    /// `file` is renamed or removed.
+    /// Closes `file`. Call this when the file is renamed or deleted.
     pub fn forget(&mut self, file: FileName) {
         self.files.remove(&file);
     }
 }
 
-/// Opens a file to look into. Blocks.
+/// Opens a file for [`NowaitReader::add`]. This call may block.
+///
+/// # Errors
+///
+/// Returns an error if the file cannot be opened for reading.
 pub fn open(path: &Path) -> io::Result<File> {
     File::open(path)
 }
@@ -78,7 +95,7 @@ pub fn open(path: &Path) -> io::Result<File> {
 fn read(file: &File, offset: u64, len: usize) -> Option<Bytes> {
     let mut bytes = BytesMut::zeroed(len);
     let found = preadv2(file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
-    // Whatever is wrong, the read that may wait will meet it and report it.
+    // Errors are treated as misses. The blocking read that follows will encounter and report them.
     (found.ok()? == len).then(|| bytes.freeze())
 }
 
@@ -89,26 +106,26 @@ mod tests {
     const FILE: FileName = FileName::History(3);
 
     #[test]
-    fn what_was_just_written_is_here_once_the_file_is_open() {
+    fn cached_data_is_readable_once_the_file_is_open() {
         let root = std::env::temp_dir().join(format!("kontiki-{}-peek", std::process::id()));
         std::fs::create_dir_all(root.join("history")).unwrap();
         std::fs::write(root.join(FILE.path()), b"0123456789").unwrap();
         let mut peeks = Peeks::new(root.clone(), 1);
         assert_eq!(peeks.read(FILE, 2, 3), Peeked::Unopened(root.join(FILE.path())));
-        assert_eq!(peeks.read(FILE, 2, 3), Peeked::Elsewhere, "it is being opened");
+        assert_eq!(peeks.read(FILE, 2, 3), Peeked::Elsewhere, "the file is still being opened");
         peeks.add(FILE, open(&root.join(FILE.path())).unwrap());
-        // A file system without such reads is allowed.
+        // A miss is acceptable too, because the file system may not support `RWF_NOWAIT`.
         let found = peeks.read(FILE, 2, 3);
         assert!(found == Peeked::Here(Bytes::from_static(b"234")) || found == Peeked::Elsewhere, "{found:?}");
-        assert_eq!(peeks.read(FILE, 8, 3), Peeked::Elsewhere, "beyond the end");
+        assert_eq!(peeks.read(FILE, 8, 3), Peeked::Elsewhere, "the read extends past the end of the file");
         peeks.forget(FILE);
         peeks.add(FILE, open(&root.join(FILE.path())).unwrap());
-        assert!(matches!(peeks.read(FILE, 2, 3), Peeked::Unopened(_)), "opened too late");
+        assert!(matches!(peeks.read(FILE, 2, 3), Peeked::Unopened(_)), "a forgotten file must not be added");
         std::fs::remove_dir_all(&root).unwrap();
     }
 
     #[test]
-    fn open_files_are_bounded() {
+    fn number_of_open_files_is_bounded() {
         let mut peeks = Peeks::new(PathBuf::new(), 256);
         for number in 0..1000 {
             assert!(matches!(peeks.read(FileName::History(number), 0, 1), Peeked::Unopened(_)));

@@ -1,16 +1,17 @@
-//! A recording of everything a server asks of its disks, for tests that rebuild what a power cut would leave.
+//! Records a server's disk operations, so that tests can reconstruct the state after a power failure.
 //!
-//! A test aid: with no recorder nothing here runs. One recorder serves all disks of a process; each operation is
-//! noted when it is handed to the system and again when the system is done with it, before anybody else hears of
-//! either. So whoever got an answer at a time `t` of the same clock finds everything the answer rests on ended before
-//! `t`. Reads are not noted.
+//! Recording is a test aid and is inactive unless a [`Recorder`] is configured. One recorder serves all disks
+//! of a process. It writes one record just before an operation is passed to the operating system, and another
+//! when the operation has finished, before the completion is reported to any other component. If a client
+//! received a response at time `t` on the same clock, every operation that the response depends on therefore
+//! has an end record earlier than `t`. Reads are not recorded.
 //!
-//! The file is a row of records, all numbers little-endian:
+//! The file is a sequence of records. All integers are little-endian.
 //!
 //! ```text
-//! len u32 | kind u8 | at u64 | id u64 | body          len counts what follows it
+//! len u32 | kind u8 | at u64 | id u64 | body          len is the number of bytes after it
 //!
-//! kind 1  begin, body:  what u8 | path | …            1 write:  durable u8 | offset u64 | the bytes
+//! kind 1  begin, body:  op u8 | path | …              1 write:  durable u8 | offset u64 | the bytes
 //!                                                     2 sync
 //!                                                     3 create: length u64
 //!                                                     4 rename: path, the new name
@@ -18,10 +19,11 @@
 //! kind 2  end, body:    ok u8
 //! ```
 //!
-//! `at` is CLOCK_MONOTONIC in nanoseconds, never less than in the record before. `id` pairs the two records of an
-//! operation. A path is a u16 length and that many bytes, relative to the data directory. `durable` is 1 if the write
-//! is stable by its own end. The last record may be cut short where the process was killed.
-#![allow(clippy::disallowed_methods, reason = "a driver: it writes a file and reads the clock")]
+//! `at` is `CLOCK_MONOTONIC` in nanoseconds and never decreases from one record to the next. `id` pairs the
+//! two records of an operation. A path is a `u16` length followed by that many bytes, and is relative to the
+//! data directory. `durable` is 1 if the write is durable when it completes. The last record may be
+//! incomplete if the process was killed.
+#![allow(clippy::disallowed_methods, reason = "the recorder writes a file and reads the clock")]
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -41,7 +43,10 @@ const CREATE: u8 = 3;
 const RENAME: u8 = 4;
 const REMOVE: u8 = 5;
 
-/// Notes operations; clones write to the same file.
+/// Appends disk operations to a recording. Clones write to the same file.
+///
+/// All methods that record an operation panic if the recording cannot be written, because an incomplete
+/// recording would mislead the test that reads it.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     shared: Arc<Mutex<Recording>>,
@@ -53,19 +58,25 @@ struct Recording {
     next_id: u64,
 }
 
-/// An operation that was begun; none for one that leaves the disk as it is.
+/// An operation whose beginning has been recorded. Pass it to [`Recorder::end`] when it finishes.
+///
+/// It holds no ID for a read, since reads are not recorded.
 #[derive(Debug)]
-#[must_use = "an operation that never ends may or may not have happened"]
+#[must_use = "without an end record, the operation is treated as still in flight"]
 pub struct Begun(Option<u64>);
 
 impl Recorder {
-    /// Begins a recording in a new file.
+    /// Starts a recording in a new file at `path`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the file already exists or cannot be created.
     pub fn create(path: &Path) -> io::Result<Recorder> {
         let file = File::create_new(path)?;
         Ok(Recorder { shared: Arc::new(Mutex::new(Recording { file, next_id: 0 })) })
     }
 
-    /// `op` is about to be handed to the system.
+    /// Records that `op` is about to be passed to the operating system.
     pub fn begin(&self, op: &Op) -> Begun {
         let mut body = Vec::new();
         match op {
@@ -90,7 +101,8 @@ impl Recorder {
         Begun(Some(self.note(BEGIN, None, &body)))
     }
 
-    /// A file that is not the cores' is about to be renamed.
+    /// Records that a file that has no [`FileName`] is about to be renamed. Both paths are relative to the
+    /// data directory.
     pub fn begin_rename(&self, from: &Path, to: &Path) -> Begun {
         let mut body = vec![RENAME];
         put_path(&mut body, from);
@@ -98,30 +110,30 @@ impl Recorder {
         Begun(Some(self.note(BEGIN, None, &body)))
     }
 
-    /// The system is done with it.
+    /// Records that an operation has finished. `ok` is whether it succeeded.
     pub fn end(&self, begun: Begun, ok: bool) {
         if let Begun(Some(id)) = begun {
             self.note(END, Some(id), &[u8::from(ok)]);
         }
     }
 
-    /// Appends a record, with the id of the operation or a new one; returns it.
+    /// Appends a record and returns its operation ID. A new ID is assigned if `id` is `None`.
     fn note(&self, kind: u8, id: Option<u64>, body: &[u8]) -> u64 {
-        let mut recording = self.shared.lock().expect("nobody panics with it");
+        let mut recording = self.shared.lock().expect("the recorder lock is not poisoned");
         let id = id.unwrap_or_else(|| {
             recording.next_id += 1;
             recording.next_id
         });
-        // Looked at inside the lock, so that records are in the order of their times.
+        // Read the clock while holding the lock, so that timestamps in the file never decrease.
         let at = monotonic_ns();
         let len = size_of_val(&kind) + size_of_val(&at) + size_of_val(&id) + body.len();
         let mut record = Vec::with_capacity(size_of::<u32>() + len);
-        record.extend(u32::try_from(len).expect("no operation has 4 GiB").to_le_bytes());
+        record.extend(u32::try_from(len).expect("a record is smaller than 4 GiB").to_le_bytes());
         record.push(kind);
         record.extend(at.to_le_bytes());
         record.extend(id.to_le_bytes());
         record.extend(body);
-        recording.file.write_all(&record).expect("a recording with gaps proves nothing");
+        recording.file.write_all(&record).expect("cannot write to the disk recording");
         id
     }
 }
@@ -133,7 +145,7 @@ fn put_op(body: &mut Vec<u8>, what: u8, file: FileName) {
 
 fn put_path(body: &mut Vec<u8>, path: &Path) {
     let bytes = path.as_os_str().as_encoded_bytes();
-    body.extend(u16::try_from(bytes.len()).expect("names of ours are short").to_le_bytes());
+    body.extend(u16::try_from(bytes.len()).expect("a data file path is shorter than 64 KiB").to_le_bytes());
     body.extend(bytes);
 }
 
@@ -142,7 +154,7 @@ fn monotonic_ns() -> u64 {
     now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
 }
 
-/// A disk whose operations are noted.
+/// A [`Disk`] that records every operation it passes to an inner disk.
 #[derive(Debug)]
 pub struct Recorded<D> {
     disk: D,
@@ -150,7 +162,7 @@ pub struct Recorded<D> {
 }
 
 impl<D: Disk> Recorded<D> {
-    /// Notes what `disk` does.
+    /// Wraps `disk` so that its operations are written to `recorder`.
     pub fn new(disk: D, recorder: Recorder) -> Recorded<D> {
         Recorded { disk, recorder }
     }
@@ -176,13 +188,13 @@ mod tests {
     use super::*;
     use crate::disk::mem::MemDisk;
 
-    /// Kind, id and body of each record.
+    /// Decodes a recording into the kind, ID and body of each record.
     fn records(mut bytes: &[u8]) -> Vec<(u8, u64, Vec<u8>)> {
         let (mut found, mut last) = (Vec::new(), 0);
         while let Some((len, rest)) = bytes.split_first_chunk() {
             let (record, rest) = rest.split_at(u32::from_le_bytes(*len) as usize);
             let number = |at: usize| u64::from_le_bytes(*record[at..].first_chunk().unwrap());
-            assert!(number(1) >= last, "time goes back");
+            assert!(number(1) >= last, "timestamps must not decrease");
             last = number(1);
             found.push((record[0], number(9), record[17..].to_vec()));
             bytes = rest;
@@ -191,10 +203,10 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_noted_when_they_begin_and_when_they_end() {
+    fn each_operation_has_a_begin_and_an_end_record() {
         let path = std::env::temp_dir().join(format!("kontiki-record-{}", std::process::id()));
         let recorder = Recorder::create(&path).unwrap();
-        assert!(Recorder::create(&path).is_err(), "a recording is never written over");
+        assert!(Recorder::create(&path).is_err(), "an existing recording must not be overwritten");
         let mut disk = Recorded::new(MemDisk::new(), recorder.clone());
         let (file, to) = (FileName::LogSpare(1), FileName::Log(2));
         disk.run(Op::Create { file, len: 4096 }).unwrap();

@@ -1,49 +1,53 @@
-//! What a removed file held is given back piece by piece.
+//! Frees the space of deleted files gradually, on a background thread.
 //!
-//! Where a file system is mounted with `discard`, as on most cloud images, the disk is told of every block that is free
-//! again. One of 64 MiB is busy with that for 30 ms and does nothing else meanwhile: the log waits, and so does every
-//! client. A mebibyte at a time, with the disk left to others in between, nobody notices. RocksDB does the same
-//! (`bytes_max_delete_chunk`).
+//! On a file system mounted with `discard`, as on most cloud images, the kernel tells the device about every
+//! freed block. Discarding a 64 MiB file keeps the device busy for about 30 ms, during which WAL writes, and
+//! therefore clients, have to wait. Truncating the file by 1 MiB at a time, with pauses, avoids that stall.
+//! RocksDB's `bytes_max_delete_chunk` option does the same.
 
-#![allow(clippy::disallowed_methods, reason = "it is a thread of its own, and pauses for the disk's sake")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this module has its own thread, which sleeps to limit disk load"
+)]
 
 use std::fs::File;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 use std::time::Duration;
 
-/// Given back at a time.
+/// The number of bytes freed by each truncation.
 const PIECE: u64 = 1 << 20;
 
-/// Left to others after each.
+/// The pause after each truncation, which leaves the device free for other I/O.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Takes files that have no name any more.
+/// A handle to the thread that frees the space of files that have already been unlinked.
 #[derive(Clone, Debug)]
 pub(super) struct Removal(Sender<File>);
 
 impl Removal {
-    /// Begins a thread that lives as long as somebody may bring a file, and until the last one has gone.
+    /// Starts the thread. It exits once all handles are dropped and all queued files are freed.
     pub fn begin() -> Removal {
         let (sender, files) = channel::<File>();
         let run = move || files.into_iter().for_each(|file| give_back(&file));
-        // Without a thread the kernel gives files back when they are closed, all at once.
+        // If the thread cannot be started, files are simply closed and the kernel frees each one all at once.
         let _ = thread::Builder::new().name("removal".into()).spawn(run);
         Removal(sender)
     }
 
-    /// The room of `file` will be given back; nobody else may have it open.
+    /// Queues an unlinked file to be truncated and closed. `file` must be the only open handle to it.
     pub fn take(&self, file: File) {
         let _ = self.0.send(file);
     }
 }
 
-/// An error ends it early: then closing the file does the rest.
+/// Truncates `file` in steps. After an error it stops, and closing the file frees the remainder.
 fn give_back(file: &File) {
     let mut len = file.metadata().map_or(0, |metadata| metadata.len());
     while len > PIECE {
         len = (len - 1) / PIECE * PIECE;
-        // The sync ends the file system's transaction: else it would gather pieces, and tell the disk of all at once.
+        // The sync commits the file system's transaction. Without it, the file system would batch the
+        // truncations and discard all their blocks at once.
         if file.set_len(len).and_then(|()| file.sync_all()).is_err() {
             return;
         }

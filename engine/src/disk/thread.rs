@@ -1,15 +1,15 @@
-//! Log files through a thread of its own, with plain system calls: for hosts that refuse io_uring.
+//! WAL I/O on a dedicated thread with blocking system calls, for hosts where io_uring is unavailable.
 //!
-//! A driver by name. It stands where [`dma`](super::dma) stands and keeps the same promise: a block's completion means
-//! that the block is durable. Blocks are taken in order; whatever waits when the thread looks is a group: its writes
-//! go first, those that touch as one, and then one `fdatasync` a file, *issued after they completed*. Only then does
-//! any of the group complete. So while one group is on its way to the disk the next one gathers, as in a database's
-//! group commit.
+//! This backend replaces [`dma`](super::dma) and gives the same guarantee: a synced write is durable when its
+//! completion is reported. The thread takes all queued operations, in order, as one *group*. It performs the
+//! group's writes, merging adjacent ones, and then issues one `fdatasync` for each file that needs it. Only
+//! then does it report any of the group's operations as complete. The next group accumulates in the meantime,
+//! as in a database's group commit.
 //!
-//! Writes bypass the page cache where the file system takes direct IO. Where it does not, a failed sync leaves pages
-//! in the cache that say they are clean; the log is never read again by the process that wrote it, and after the
-//! first failure nothing more is written or synced here.
-#![allow(clippy::disallowed_methods, reason = "this is the driver that opens log files and has a thread")]
+//! Writes bypass the page cache if the file system supports direct I/O. Otherwise a failed sync can leave
+//! unwritten pages in the cache that are marked clean. This process does not rely on them: it never reads
+//! back the WAL that it wrote, and after the first failure the thread performs no further writes or syncs.
+#![allow(clippy::disallowed_methods, reason = "this I/O backend opens WAL files and runs its own thread")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -23,22 +23,24 @@ use bytes::Bytes;
 use super::record::Recorder;
 use super::{BLOCK_SIZE, DiskError, Durability, FileName, Op, Outcome, Output};
 
-/// A group takes no further block beyond this many bytes.
+/// No further operation is added to a group once its writes total this many bytes.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 
-/// How files are opened and what makes a block durable.
+/// Specifies how [`WalThread`] opens WAL files and makes writes durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mode {
-    /// Open with O_DSYNC; else `fdatasync` follows the writes of a group.
+    /// Whether to open files with `O_DSYNC`. If false, synced writes are followed by `fdatasync`.
     pub dsync: bool,
-    /// Open with O_DIRECT.
+    /// Whether to open files with `O_DIRECT`.
     pub direct: bool,
 }
 
-/// Hears of the end of an operation, on the log's thread.
+/// A callback that receives the outcome of an operation. It runs on the WAL thread.
 pub type Done = Box<dyn FnOnce(Outcome) + Send>;
 
-/// The log's directory, and the thread that writes there. The thread ends when this is dropped and all is done.
+/// A handle to the thread that writes and syncs WAL segments.
+///
+/// After the handle is dropped, the thread finishes the queued operations and exits.
 #[derive(Debug)]
 pub struct LogThread {
     jobs: Sender<Job>,
@@ -50,7 +52,13 @@ enum Job {
 }
 
 impl LogThread {
-    /// Starts the thread, which may run wherever the caller may. A `recorder` notes what it does.
+    /// Starts a thread that writes to the WAL segments in `directory`.
+    ///
+    /// The thread inherits the caller's CPU affinity. If a `recorder` is given, every operation is recorded.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the thread cannot be spawned.
     pub fn start(directory: PathBuf, mode: Mode, recorder: Option<Recorder>) -> io::Result<LogThread> {
         let (jobs, waiting) = channel();
         let mut writer =
@@ -59,35 +67,46 @@ impl LogThread {
         Ok(LogThread { jobs })
     }
 
-    /// Hands over a write or a sync of a log file; `done` hears how it ended. Never blocks. Who calls bounds what is
-    /// under way.
+    /// Queues a write or a sync of a WAL segment. `done` is called with the outcome.
+    ///
+    /// This never blocks. The queue is unbounded, so the caller must limit the number of operations in
+    /// flight. After one operation has failed, all later ones fail with the same error.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the thread has exited. The thread itself panics if `op` is neither a write nor a sync.
     pub fn submit(&self, op: Op, done: Done) {
         self.send(Job::Run(op, done));
     }
 
-    /// The file was renamed or removed, or is about to be; what is open under its name is not it any more.
+    /// Closes the thread's handle for `file` once the operations queued so far have finished. Call this when
+    /// the file is renamed or deleted, so that a later file of the same name is opened afresh.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the thread has exited.
     pub fn forget(&self, file: FileName) {
         self.send(Job::Forget(file));
     }
 
     fn send(&self, job: Job) {
-        assert!(self.jobs.send(job).is_ok(), "the log's thread ended");
+        assert!(self.jobs.send(job).is_ok(), "the WAL thread has exited");
     }
 }
 
-/// What the thread owns.
+/// The state of the WAL thread.
 struct Writer {
     directory: PathBuf,
     mode: Mode,
     recorder: Option<Recorder>,
     open: BTreeMap<FileName, File>,
-    /// Direct writes want aligned memory in one piece: what is not is copied here.
+    /// A staging buffer. Direct I/O needs contiguous, aligned memory, so other data is copied here first.
     buffer: Vec<u8>,
-    /// The first failure; everything after it fails alike.
+    /// The first failure. Every later operation fails with the same error.
     failed: Option<DiskError>,
 }
 
-/// A row of bytes that goes to the disk in one call.
+/// Adjacent writes to one file that are merged into a single system call.
 struct Run {
     file: FileName,
     offset: u64,
@@ -95,6 +114,7 @@ struct Run {
 }
 
 impl Writer {
+    /// Executes queued jobs in groups until the [`WalThread`] is dropped.
     fn serve(&mut self, waiting: &Receiver<Job>) {
         while let Ok(job) = waiting.recv() {
             let (mut group, mut bytes) = (Vec::new(), 0);
@@ -106,7 +126,7 @@ impl Writer {
                         group.push((op, done));
                     }
                     Job::Forget(file) => {
-                        // What was asked before is done before.
+                        // Operations that were queued earlier must still use the old handle.
                         self.run_group(std::mem::take(&mut group));
                         self.open.remove(&file);
                     }
@@ -131,14 +151,16 @@ impl Writer {
                 begun.into_iter().for_each(|begun| recorder.end(begun, self.failed.is_none()));
             }
         }
-        // The log uses the memory of a block again, if nobody else holds it by then.
+        // Release the data before reporting completion. The WAL writer can reuse a block's buffer only if it
+        // holds the last reference.
         drop(ops);
         for done in dones {
             done(self.failed.clone().map_or(Ok(Output::Done), Err));
         }
     }
 
-    /// All writes, then all syncs. Which of them are durable is not known after an error.
+    /// Performs all writes in `ops`, then all syncs. After an error, it is unknown which of the writes are
+    /// durable.
     fn carry_out(&mut self, ops: &[Op]) -> Result<(), DiskError> {
         let needs_sync = |durability| durability == Durability::Synced && !self.mode.dsync;
         let unsynced: BTreeSet<FileName> = ops
@@ -146,7 +168,7 @@ impl Writer {
             .filter_map(|op| match *op {
                 Op::Write { file, durability, .. } => needs_sync(durability).then_some(file),
                 Op::Sync { file } => Some(file),
-                _ => unreachable!("{op} is not for the log's driver"),
+                _ => unreachable!("the WAL backend supports only writes and syncs, not: {op}"),
             })
             .collect();
         for run in runs(ops) {
@@ -182,7 +204,7 @@ impl Writer {
 
     fn handle(&mut self, file: FileName) -> io::Result<&File> {
         if !self.open.contains_key(&file) {
-            let path = self.directory.join(file.path().file_name().expect("log files have names"));
+            let path = self.directory.join(file.path().file_name().expect("a WAL path ends in a file name"));
             let flags = [(self.mode.dsync, libc::O_DSYNC), (self.mode.direct, libc::O_DIRECT)];
             let flags = flags.into_iter().filter(|(wanted, _)| *wanted).fold(0, |all, (_, flag)| all | flag);
             let opened = OpenOptions::new().read(true).write(true).custom_flags(flags).open(path)?;
@@ -202,7 +224,7 @@ impl Run {
     }
 }
 
-/// The writes among `ops`, in order; what touches the write before it goes with it.
+/// Returns the writes in `ops`, in order. A write that starts where the previous one ends is merged with it.
 fn runs(ops: &[Op]) -> Vec<Run> {
     let mut runs: Vec<Run> = Vec::new();
     for op in ops {
@@ -225,7 +247,7 @@ mod tests {
 
     const LOG: FileName = FileName::Log(1);
 
-    /// A data directory with one zeroed log file, removed at the end.
+    /// A temporary data directory with one zero-filled WAL segment, deleted on drop.
     struct Scratch(PathBuf);
 
     impl Scratch {
@@ -252,7 +274,7 @@ mod tests {
         Op::Write { file, offset: block * BLOCK_SIZE as u64, data, durability: Durability::Synced }
     }
 
-    /// Runs `ops` and gives how each ended, in the order in which they ended.
+    /// Runs `ops` and returns the position and outcome of each, in order of completion.
     fn run(log: &LogThread, ops: Vec<Op>) -> Vec<(usize, Outcome)> {
         let (send, ends) = channel();
         for (at, op) in ops.into_iter().enumerate() {
@@ -263,7 +285,7 @@ mod tests {
         ends.iter().collect()
     }
 
-    /// Direct IO where the temporary files lie on something that takes it.
+    /// Returns the modes to test. Direct I/O is included only if the file system of `directory` supports it.
     fn modes(directory: &Path) -> Vec<Mode> {
         let path = directory.join(LOG.path().file_name().unwrap());
         let takes_direct = OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(path).is_ok();
@@ -273,11 +295,11 @@ mod tests {
     }
 
     #[test]
-    fn blocks_complete_in_order_and_are_there() {
+    fn writes_complete_in_order_and_reach_the_file() {
         let scratch = Scratch::new("order");
         for mode in modes(&scratch.log()) {
             let log = LogThread::start(scratch.log(), mode, None).unwrap();
-            // Rows that touch, one that does not, one that is written again.
+            // The blocks include two adjacent runs, an isolated block, and an overwrite of that block.
             let blocks = [0, 1, 2, 9, 10, 4, 4];
             let ops = blocks.iter().zip(1..).map(|(block, byte)| write(LOG, *block, byte)).collect();
             let ends = run(&log, ops);
@@ -291,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_touches_goes_as_one() {
+    fn adjacent_writes_are_merged() {
         let other = FileName::Log(2);
         let ops =
             [write(LOG, 0, 1), write(LOG, 1, 2), write(other, 2, 3), write(LOG, 2, 4), write(LOG, 4, 5)];
@@ -302,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failure_nothing_is_written() {
+    fn nothing_is_written_after_a_failure() {
         let scratch = Scratch::new("failure");
         let log = LogThread::start(scratch.log(), Mode { dsync: false, direct: false }, None).unwrap();
         assert!(run(&log, vec![write(LOG, 0, 1)])[0].1.is_ok());
@@ -316,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_file_is_opened_anew() {
+    fn forgotten_file_is_reopened_by_name() {
         let scratch = Scratch::new("forget");
         let log = LogThread::start(scratch.log(), Mode { dsync: false, direct: false }, None).unwrap();
         run(&log, vec![write(LOG, 0, 1)]);

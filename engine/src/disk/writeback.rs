@@ -1,8 +1,9 @@
-//! Cached writes leave for the disk while they are made, not all at once with the sync that follows.
+//! Incremental writeback of cached writes, so that the final sync has little left to do.
 //!
-//! A sync of hundreds of megabytes fills the disk's queue, and every write of the log waits behind it: clients see tens of
-//! milliseconds. So a file starts on its way whatever gathers in it, and waits for the part before. Nothing here makes
-//! anything durable. The idea is RocksDB's `bytes_per_sync`.
+//! Syncing hundreds of megabytes at once fills the device's queue. WAL writes wait behind that data, and
+//! clients see latencies of tens of milliseconds. [`WritebackFile`] therefore starts writeback whenever a
+//! small amount of dirty data has accumulated, after waiting for the previous writeback to finish. This does
+//! not make any data durable; a sync is still required. RocksDB's `bytes_per_sync` option does the same.
 
 use std::fs::File;
 use std::io;
@@ -12,17 +13,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::{Advice, fadvise};
 
-/// So many bytes gather before they are sent on their way; at most twice as many wait in the disk's queue.
+/// Writeback starts when this many bytes have been written. At most twice as many are queued at the device.
 const GATHERED_MAX: u64 = 256 << 10;
 
-/// A shorter write counts as this long: each is a request of its own, and takes the disk about as much time.
+/// Shorter writes are counted as this many bytes, because each becomes a separate request that takes the
+/// device about as long.
 const WRITE_LEN_MIN: usize = 32 << 10;
 
-/// An open file.
+/// An open file that starts writeback of its dirty pages incrementally.
 #[derive(Debug)]
 pub(super) struct Paced {
     pub file: File,
-    /// Bytes written since the last start.
+    /// The number of bytes written since writeback was last started.
     gathered: AtomicU64,
 }
 
@@ -31,7 +33,8 @@ impl Paced {
         Paced { file, gathered: AtomicU64::new(0) }
     }
 
-    /// `len` more bytes were written into the page cache. Waits for those that are on their way if there are many.
+    /// Records that `len` bytes were written to the page cache. If enough have accumulated, waits for the
+    /// previous writeback and starts the next.
     pub fn on_written(&self, len: usize) -> io::Result<()> {
         let len = len.max(WRITE_LEN_MIN) as u64;
         let gathered = self.gathered.fetch_add(len, Ordering::Relaxed) + len;
@@ -40,25 +43,28 @@ impl Paced {
         }
         self.gathered.store(0, Ordering::Relaxed);
         let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
-        // SAFETY: it takes a descriptor, which is open as long as `self.file`, and no memory.
+        // SAFETY: The call accesses no memory of this process, and `self.file` keeps the descriptor open.
         if unsafe { libc::sync_file_range(self.file.as_raw_fd(), 0, 0, flags) } == 0 {
             return Ok(());
         }
         let error = io::Error::last_os_error();
         match error.raw_os_error() {
-            // Some file systems and sandboxes do not know it; then the sync does all.
+            // Some file systems and sandboxes do not support the call. The final sync then writes everything.
             Some(libc::ENOSYS | libc::EPERM | libc::EINVAL | libc::ESPIPE | libc::EOPNOTSUPP) => Ok(()),
-            // Bytes of *earlier* writes are lost, and no sync will say so again. Never mistaken for a disk that is full, after
-            // which this write alone would be repeated.
-            _ => Err(io::Error::other(format!("earlier writes did not reach the disk: {error}"))),
+            // Data from *earlier* writes has been lost, and no later sync will report that again. The error
+            // kind is replaced so that the caller cannot mistake it for a full disk and retry only the latest
+            // write.
+            _ => Err(io::Error::other(format!("writeback of earlier writes failed: {error}"))),
         }
     }
 
-    /// Frees the pages before `offset` that have reached the disk. The next write takes the same ones again: it pushes nothing
-    /// else out of the cache, and no hypervisor has to find memory for it.
+    /// Drops the clean pages before `offset` from the page cache.
+    ///
+    /// The next write can then reuse the same memory. It does not evict other data from the cache, and in a
+    /// virtual machine the hypervisor does not have to supply new memory.
     pub fn drop_before(&self, offset: u64) {
         if let Some(len) = NonZeroU64::new(offset) {
-            // Only advice. A write that it starts and that fails is reported by the sync.
+            // The call is only advice. If it starts a writeback that fails, the sync reports the error.
             let _ = fadvise(&self.file, 0, Some(len), Advice::DontNeed);
         }
     }

@@ -1,11 +1,11 @@
-//! A new file is filled with zeroes past the page cache, in short pieces with pauses.
+//! Fills a new file with zeroes, in small chunks with pauses, bypassing the page cache where possible.
 //!
-//! Nobody will read them. In the cache they would take memory, and each direct write of the log would have to drop its pages
-//! first, which io_uring leaves to a worker thread.
+//! The zeroes are never read. In the page cache they would waste memory, and every direct write to a WAL
+//! segment would first have to invalidate the cached pages, which io_uring hands off to a worker thread.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "it runs on a background thread, and pauses for the disk's sake"
+    reason = "this code runs on a background thread, which sleeps to limit disk load"
 )]
 
 use std::io;
@@ -18,23 +18,28 @@ use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use super::BLOCK_SIZE;
 use super::writeback::Paced;
 
-/// Written at a time: the next flush of the log waits for as much.
+/// The number of bytes per write. A concurrent WAL flush may have to wait for this much data.
 const PIECE: usize = 128 << 10;
 
-/// After one that was `SLOW`: on a busy or distant disk short ones would not stay ahead of the log.
+/// The number of bytes per write after a slow one. On a busy or network-attached disk, small writes would not
+/// prepare segments as fast as the WAL fills them.
 const LONG_PIECE: usize = 512 << 10;
+/// A write that takes longer than this counts as slow.
 const SLOW: Duration = Duration::from_millis(1);
 
-/// Left to others after each.
+/// The pause between writes, which leaves the device free for other I/O.
 const PAUSE: Duration = Duration::from_micros(300);
 
-/// Writes `len` of them from the beginning of a file that nobody else has yet. They are not durable.
+/// Writes `len` zero bytes at the start of the file, without syncing them.
+///
+/// No other thread may be using the file, because its `O_DIRECT` flag is changed temporarily.
 pub(super) fn write(handle: &Paced, len: u64) -> io::Result<()> {
     let flags = fcntl_getfl(&handle.file)?;
     if len > 0 && fcntl_setfl(&handle.file, flags | OFlags::DIRECT).is_ok() {
         let written = write_pieces(handle, len);
         fcntl_setfl(&handle.file, flags)?;
-        // A file system may refuse the flag, or only writes with it.
+        // Some file systems accept the flag and then reject direct writes. In that case, fall back to cached
+        // writes.
         if !written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput) {
             return written;
         }

@@ -1,24 +1,28 @@
-//! Ids for clients that leave the choice to the server: positive, and never the same twice.
+//! Generates positive lease IDs for grants in which the client does not choose one.
 //!
-//! As etcd's `pkg/idutil` makes them: 16 bits of the member, 40 bits that differ from start to start (there the time
-//! of the start, here a random number), 8 bits of a counter that runs over into them; without the sign.
+//! The layout follows etcd's `pkg/idutil`: 16 bits of the member ID, 40 bits that differ between process
+//! runs, and an 8-bit counter that carries into them. etcd uses the start time for the 40 bits; Kontiki uses
+//! a random number. The sign bit is cleared.
 
 use crate::types::LeaseId;
 
-/// Makes ids.
+/// A generator of lease IDs for one process run of one member.
 #[derive(Clone, Debug)]
 pub struct LeaseIds {
     next: u64,
 }
 
 impl LeaseIds {
-    /// Ids of this start of `member`.
+    /// Creates a generator for `member`. `nonce` is a random number chosen for this process run.
     pub fn new(member: u64, nonce: u64) -> LeaseIds {
         let start = nonce & ((1 << 40) - 1);
         LeaseIds { next: (member & 0xffff) << 48 | start << 8 }
     }
 
-    /// The next one. Another member's, or an earlier start's, may be the same by chance: ask before it is used.
+    /// Returns the next ID, which is always positive.
+    ///
+    /// It can collide by chance with an ID from another member or an earlier run, so the caller must check
+    /// that it is not in use.
     pub fn next_id(&mut self) -> LeaseId {
         loop {
             self.next = self.next.wrapping_add(1);

@@ -1,20 +1,16 @@
-//! Leases: keys that live as long as somebody keeps their lease alive.
+//! Leases, which delete their attached keys unless a client keeps them alive.
 //!
-//! What must survive is small and goes through the log like every write: that a lease exists, its time to live, which
-//! keys are attached to it. Those are rows of the index (`record`), written by `mvcc::store` in the transaction that
-//! causes them, so opening a store reads the leases and no key.
+//! The durable state of a lease is small: its existence, its TTL and the keys attached to it. It is
+//! replicated through the Raft log like any write. `mvcc::store` writes it to the index ([`record`]) in the
+//! transaction that changes it, so opening a store reads the leases but no keys.
 //!
-//! When a lease runs out is known to the leader alone and never stored (`lessor`): keeping a lease alive costs a look
-//! into a map, and neither the log nor the index. Applying never decides that a lease has run out; the leader
-//! proposes its revocation, and all members delete the same keys at the same place in the log.
+//! Expiry times are known only to the leader and are never stored ([`lessor`]). A renewal is therefore one
+//! map lookup and touches neither the log nor the index. Applying an entry never decides that a lease has
+//! expired. Instead, the leader proposes a revocation, and all members delete the same keys at the same log
+//! position.
 //!
-//! From etcd's `server/lease`, with its limits and its pace.
+//! [`ids`] generates lease IDs. The design, the limits and the expiry rate follow etcd's `server/lease`.
 
-// Leases and attachments as rows of the index.
-pub mod record;
-
-// When leases run out.
-pub mod lessor;
-
-// Ids for clients that leave the choice to the server.
 pub mod ids;
+pub mod lessor;
+pub mod record;

@@ -1,27 +1,28 @@
-//! Leases and attachments as rows of the index.
+//! Stores leases and their attached keys as rows of the index. Sizes are in bytes.
 //!
 //! ```text
-//! table Lease      id, big endian, 8         ->  seconds to live 8 │ seconds left 8      little endian
-//! table LeaseKeys  id, big endian, 8 │ key   ->  nothing
+//! table Lease      id, big endian, 8         ->  TTL 8 │ remaining TTL 8      seconds, little endian
+//! table LeaseKeys  id, big endian, 8 │ key   ->  empty
 //! ```
-//! Seconds left are 0 unless they were noted (`lessor::notes`).
+//! The remaining TTL is 0 unless the lease has a checkpoint (see `lessor::checkpoint`).
 
 use crate::types::LeaseId;
 
-/// Longest time to live, in seconds, as in etcd.
+/// The maximum TTL in seconds, as in etcd.
 pub const TTL_MAX: i64 = 9_000_000_000;
 
-/// What is stored of a lease.
+/// The persistent state of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Seconds it was granted.
+    /// The granted TTL in seconds.
     pub ttl: i64,
-    /// Seconds it had left when that was noted last; 0 if it was renewed since, or that never was.
+    /// The remaining TTL in seconds at the last checkpoint. It is 0 if the lease has never been checkpointed
+    /// or has been renewed since.
     pub remaining: i64,
 }
 
 impl Lease {
-    /// The row's value.
+    /// Encodes the value of the lease's row.
     pub fn encode(&self) -> [u8; 16] {
         let mut row = [0; 16];
         row[..8].copy_from_slice(&self.ttl.to_le_bytes());
@@ -30,12 +31,12 @@ impl Lease {
     }
 }
 
-/// The row key of a lease.
+/// Returns the key of the lease's row.
 pub fn row(id: LeaseId) -> [u8; 8] {
     id.0.to_be_bytes()
 }
 
-/// Reads a row of the lease table; `None` if it is none.
+/// Decodes a row of the lease table. Returns `None` if it is malformed.
 pub fn parse_row(key: &[u8], value: &[u8]) -> Option<(LeaseId, Lease)> {
     let id = LeaseId(i64::from_be_bytes(key.try_into().ok()?));
     let (ttl, remaining) = value.split_first_chunk::<8>()?;
@@ -44,12 +45,16 @@ pub fn parse_row(key: &[u8], value: &[u8]) -> Option<(LeaseId, Lease)> {
     Some((id, Lease { ttl, remaining })).filter(|_| id != LeaseId::NONE)
 }
 
-/// The row key of an attachment.
+/// Returns the key of the row that attaches `key` to lease `id`.
 pub fn attachment_row(id: LeaseId, key: &[u8]) -> Vec<u8> {
     [&row(id)[..], key].concat()
 }
 
-/// The key of an attachment, from its row key.
+/// Extracts the attached key from the key of an attachment row.
+///
+/// # Panics
+///
+/// Panics if `row` is shorter than 8 bytes.
 pub fn attached_key(row: &[u8]) -> &[u8] {
     &row[8..]
 }
@@ -59,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_come_back_as_they_were_written() {
+    fn lease_rows_round_trip() {
         for (id, ttl, remaining) in [(1, 2, 0), (-1, TTL_MAX, 300), (i64::MIN, -5, 1)] {
             let lease = Lease { ttl, remaining };
             assert_eq!(parse_row(&row(LeaseId(id)), &lease.encode()), Some((LeaseId(id), lease)));
@@ -69,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_refused() {
+    fn malformed_rows_are_rejected() {
         let check = |key: &[u8], value: &[u8]| assert_eq!(parse_row(key, value), None, "{key:?} {value:?}");
         check(b"1234567", &[0; 16]);
         check(b"123456789", &[0; 16]);

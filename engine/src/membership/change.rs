@@ -1,14 +1,15 @@
-//! A change of one member, as clients ask for it and as the context of raft's own entry.
+//! Membership changes, and their encoding in the context field of a Raft configuration change.
 //!
 //! ```text
 //!  offset  size
 //!       0     1  format, 1
-//!       1     1  0 adds or removes, 1 promotes, 2 changes peer URLs, 3 publishes
-//!       2     2  learners there may be
-//!       4     8  request id: who waits for the answer
-//!      12     -  name, peer URLs, client URLs, as in a row
+//!       1     1  kind: 0 add or remove, 1 promote, 2 update peer URLs, 3 publish
+//!       2     2  maximum number of learners
+//!       4     8  request ID of the waiting call, or 0
+//!      12     -  name, peer URLs, client URLs, encoded as in `record`
 //! ```
-//! Little endian. A founder of whom nothing is known has an empty context, as all founders of the first versions had.
+//! Integers are little endian. An initial member with no known name or URLs has an empty context. Early
+//! versions wrote an empty context for all initial members.
 
 use bytes::{BufMut, Bytes};
 use raft::{ConfChange, ConfChangeOp, MemberId};
@@ -17,41 +18,42 @@ use super::record;
 use crate::command::RequestId;
 use crate::types::Member;
 
-/// What shall become of a member.
+/// A change to one member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// A new member, as voter or learner; it has no name before it has started.
+    /// Adds a voter or a learner. It has no name until it has started.
     Add(Member),
-    /// It belongs to the cluster no more; its id never will again.
+    /// Removes the member with this ID. The ID can never be used again.
     Remove(u64),
-    /// A learner votes from now on.
+    /// Promotes the learner with this ID to a voter.
     Promote(u64),
-    /// Other members reach it there.
+    /// Replaces a member's peer URLs.
     Update {
-        /// Who.
+        /// The member ID.
         id: u64,
-        /// Where.
+        /// The new peer URLs.
         peer_urls: Vec<String>,
     },
-    /// It has started, and tells its name and where clients reach it.
+    /// Announces the name and client URLs of a member that has started.
     Publish {
-        /// Who.
+        /// The member ID.
         id: u64,
-        /// Its name.
+        /// The member's name.
         name: String,
-        /// Where.
+        /// The member's client URLs.
         client_urls: Vec<String>,
     },
 }
 
-/// A change on its way through the log.
+/// A membership change together with the other data in its log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposed {
-    /// What.
+    /// The change to apply.
     pub change: MemberChange,
-    /// Who waits for the answer; nobody for the founding entries.
+    /// The ID of the waiting request, or `None` for the entries that add the initial members.
     pub request: Option<RequestId>,
-    /// Learners there may be. In the entry, because members' flags may differ and what they apply must not.
+    /// Maximum number of learners. It is part of the entry because members may have different
+    /// `--max-learners` flags but must reach the same result.
     pub learners_max: u16,
 }
 
@@ -62,7 +64,7 @@ const UPDATE: u8 = 2;
 const PUBLICATION: u8 = 3;
 
 impl MemberChange {
-    /// Whom it concerns.
+    /// Returns the ID of the affected member.
     pub fn id(&self) -> u64 {
         match self {
             MemberChange::Add(member) => member.id,
@@ -73,7 +75,7 @@ impl MemberChange {
 }
 
 impl Proposed {
-    /// As raft takes it.
+    /// Encodes the proposal as a Raft configuration change.
     pub fn encode(&self) -> ConfChange {
         let mut attributes = Member::default();
         let (op, kind) = match &self.change {
@@ -101,7 +103,7 @@ impl Proposed {
         ConfChange { op, member: MemberId(self.change.id()), context: context.into() }
     }
 
-    /// Reads [`Proposed::encode`]'s change, which comes from the log or from a peer; `None` if it is none of this format.
+    /// Decodes a configuration change from the log or from a peer. Returns `None` if it is malformed.
     pub fn decode(change: &ConfChange) -> Option<Proposed> {
         let (id, op) = (change.member.0, change.op);
         let is_learner = op == ConfChangeOp::AddLearner;
@@ -129,7 +131,7 @@ impl Proposed {
     }
 }
 
-/// The context of a founding entry.
+/// Returns the context of the log entry that adds an initial member to a new cluster.
 pub fn founding_context(founder: &Member) -> Bytes {
     if *founder == (Member { id: founder.id, ..Member::default() }) {
         return Bytes::new();
@@ -143,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_come_back_as_they_were_proposed_and_others_are_refused() {
+    fn changes_round_trip_and_malformed_contexts_are_rejected() {
         let urls = || vec![String::from("http://a:1")];
         let member = Member { id: 3, name: "a".into(), peer_urls: urls(), ..Member::default() };
         let changes = [
@@ -160,7 +162,7 @@ mod tests {
             assert_eq!(Proposed::decode(&encoded), Some(proposed.clone()));
             for len in 1..encoded.context.len() {
                 let cut = ConfChange { context: encoded.context.slice(..len), ..encoded.clone() };
-                assert_eq!(Proposed::decode(&cut), None, "{proposed:?} up to {len}");
+                assert_eq!(Proposed::decode(&cut), None, "{proposed:?} truncated to {len} bytes");
             }
             let other = ConfChange { context: Bytes::from_static(b"\x02"), ..encoded };
             assert_eq!(Proposed::decode(&other), None);

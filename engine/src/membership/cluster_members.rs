@@ -1,5 +1,6 @@
-//! Who belongs to the cluster as of an applied entry, and which changes of that are void (etcd's
-//! `membership/cluster.go`, `ValidateConfigurationChange`).
+//! The members of the cluster as of an applied log entry, and the validation of changes at apply time.
+//!
+//! Compare `ValidateConfigurationChange` in etcd's `membership/cluster.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +11,17 @@ use super::record::Row;
 use crate::error::ApiError;
 use crate::types::Member;
 
-/// The members, and the ids that were removed.
+/// The current members and the IDs of all removed members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roster {
     members: BTreeMap<u64, Member>,
     removed: BTreeSet<u64>,
-    /// No row is in the index yet: the first versions kept ids alone.
+    /// Whether the members have no rows in the index yet. Early versions stored only the IDs.
     unstored: bool,
 }
 
 impl Roster {
-    /// What the rows of the index say.
+    /// Builds the membership from the decoded rows of the member table.
     pub fn of_rows(rows: Vec<Row>) -> Roster {
         let mut roster = Roster::default();
         for row in rows {
@@ -32,8 +33,9 @@ impl Roster {
         roster
     }
 
-    /// Members of whom only the ids are known, from a directory of the first versions, and what the founders say of
-    /// themselves.
+    /// Builds the membership for a data directory from an early version, which stored only member IDs.
+    ///
+    /// Names and URLs are taken from `initial_members` where the ID matches.
     pub fn of_ids(conf_state: &ConfState, founders: &[Member]) -> Roster {
         let member = |id: raft::MemberId| {
             let founder = founders.iter().find(|founder| founder.id == id.0).cloned().unwrap_or_default();
@@ -43,32 +45,39 @@ impl Roster {
         Roster { members, removed: BTreeSet::new(), unstored: true }
     }
 
-    /// The members, ascending by id.
+    /// Returns all members in ascending order of ID.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.members.values()
     }
 
-    /// Those with a vote.
+    /// Returns the members that are not learners.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members().filter(|member| !member.is_learner)
     }
 
-    /// The member with this id.
+    /// Returns the member with this ID.
     pub fn get(&self, id: u64) -> Option<&Member> {
         self.members.get(&id)
     }
 
-    /// Whether the id was a member's and never will be again.
+    /// Returns whether `id` belongs to a removed member. Such an ID can never be used again.
     pub fn is_removed(&self, id: u64) -> bool {
         self.removed.contains(&id)
     }
 
-    /// Whether nothing is known of anybody.
+    /// Returns whether there are neither members nor removed IDs.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty() && self.removed.is_empty()
     }
 
-    /// Whether `change` means something to these members; the same on all of them. `learners_max` is the entry's.
+    /// Checks whether `change` is valid for this membership. The result is the same on every member.
+    ///
+    /// `learners_max` must be the value from the log entry, not the local flag.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error for the client if the member does not exist or already exists, a peer URL is in use,
+    /// there would be too many learners or no voter, or the member to promote is not a learner.
     pub fn check(&self, change: &MemberChange, learners_max: u16) -> Result<(), ApiError> {
         let id = change.id();
         let Some(known) = self.get(id) else {
@@ -80,7 +89,7 @@ impl Roster {
         match change {
             MemberChange::Add(_) => Err(ApiError::MemberExists),
             MemberChange::Promote(_) if !known.is_learner => Err(ApiError::MemberNotLearner),
-            // etcd leaves this to the check of its `--strict-reconfig-check`, and without it dies.
+            // A cluster must always have a voter.
             MemberChange::Remove(_) if self.voters().all(|voter| voter.id == id) => {
                 Err(ApiError::NotEnoughStartedMembers)
             }
@@ -98,7 +107,7 @@ impl Roster {
         Ok(())
     }
 
-    /// Two members cannot be reached at one address.
+    /// Checks that no member other than `id` uses one of the peer URLs.
     fn check_urls(&self, id: u64, urls: &[String]) -> Result<(), ApiError> {
         let mut others = self.members().filter(|member| member.id != id);
         if others.any(|other| other.peer_urls.iter().any(|url| urls.contains(url))) {
@@ -107,7 +116,11 @@ impl Roster {
         Ok(())
     }
 
-    /// The members after a change that [`Roster::check`] let pass.
+    /// Returns the membership that results from `change`, which must have passed [`ClusterMembers::check`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if `change` promotes, updates or publishes a member that does not exist.
     pub fn after(&self, change: &MemberChange) -> Roster {
         let mut after = self.clone();
         after.unstored = false;
@@ -129,10 +142,12 @@ impl Roster {
     }
 
     fn entry(&mut self, id: u64) -> &mut Member {
-        self.members.get_mut(&id).expect("the change was checked")
+        self.members.get_mut(&id).expect("a validated change refers to an existing member")
     }
 
-    /// The rows to be written when `change` has led from `before` to these members.
+    /// Returns the rows to write after `change` has turned `before` into `self`.
+    ///
+    /// This is the row of the affected member, or all rows if `before` had never been stored.
     pub fn rows(&self, before: &Roster, change: &MemberChange) -> impl Iterator<Item = Row> {
         let members = self.members().cloned().map(Row::Member);
         let rows = members.chain(self.removed.iter().copied().map(Row::Removed));
@@ -159,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_void_is_void_with_etcds_words() {
+    fn invalid_changes_are_rejected() {
         let check = |change: MemberChange, learners_max: u16, expected: Result<(), ApiError>| {
             assert_eq!(roster().check(&change, learners_max), expected, "{change:?}");
         };
@@ -189,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_concerns_one_row_unless_there_was_none() {
+    fn change_writes_one_row_unless_the_membership_was_never_stored() {
         let rows = |before: &Roster, change: MemberChange| {
             let after = before.after(&change);
             after.rows(before, &change).collect::<Vec<_>>()

@@ -1,26 +1,32 @@
-//! etcd's `--strict-reconfig-check`: changes that would cost a cluster its quorum, or that come while it is not well.
+//! The checks of etcd's `--strict-reconfig-check`, which reject membership changes that endanger the quorum.
 //!
-//! The leader judges, because it alone hears of everybody (in etcd the member that was asked does, by its own
-//! connections). Only voters count.
+//! The leader runs them, because it is the only member that receives messages from all others. (In etcd, the
+//! member that received the request runs them, based on its own connections.) Only voters are counted. A
+//! member counts as *started* once it has published its name.
 
 use super::{MemberChange, Roster};
 use crate::error::ApiError;
 use crate::types::Member;
 
-/// What the leader hears of another member.
+/// The health of another member, as observed by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
-    /// Nothing.
+    /// The leader has not received a message from the member recently.
     Down,
-    /// It answers, but not for long enough to rely on it.
+    /// The member responds, but has not done so for long enough to count towards a quorum.
     Young,
-    /// It has answered for so long that it may be counted on.
+    /// The member has responded for long enough to count towards a quorum.
     Steady,
 }
 
-/// Whether `change` may be proposed; `link` tells of each member but `own`, the leader.
+/// Checks whether `change` is safe to propose.
 ///
-/// Errors: what etcd's clients are told.
+/// `leader_id` is the ID of this member, and `health` reports the health of each other member.
+///
+/// # Errors
+///
+/// Returns [`ApiError::NotEnoughStartedMembers`] if the started voters would not form a quorum after the
+/// change, and [`ApiError::UnhealthyCluster`] if the healthy voters would not.
 pub fn check(
     roster: &Roster,
     own: u64,
@@ -34,7 +40,8 @@ pub fn check(
     match change {
         MemberChange::Add(member) => {
             let (count, started) = (voters.len() + 1, voters.iter().filter(started).count());
-            // One that was made a cluster of its own again gets its first companion.
+            // A single-member cluster, such as one that was just restored, must be able to add a second
+            // member.
             let is_first = started == 1 && count == 2;
             if !member.is_learner && started < quorum(count) && !is_first {
                 return Err(ApiError::NotEnoughStartedMembers);
@@ -57,7 +64,7 @@ pub fn check(
             if others().filter(started).count() < quorum(others().count()) {
                 return Err(ApiError::NotEnoughStartedMembers);
             }
-            // Whoever is down is no part of the quorum that there is.
+            // A member that is down does not contribute to the current quorum, so removing it is safe.
             if *id != own && link(*id) == Link::Down {
                 return Ok(());
             }
@@ -80,7 +87,8 @@ mod tests {
     use super::*;
     use crate::membership::record::Row;
 
-    /// Members 1.. of whom each is a name ("" for one that never started) and a link; learners end with `?`.
+    /// Runs [`check`] with member 1 as the leader. `members` lists the name and health of members 1, 2 and so
+    /// on. An empty name means that the member has never started, and a name ending in `?` marks a learner.
     fn judge(members: &[(&str, Link)], change: &MemberChange) -> Result<(), ApiError> {
         let row = |(nth, (name, _)): (usize, &(&str, Link))| {
             let is_learner = name.ends_with('?');
@@ -99,10 +107,10 @@ mod tests {
     const UNHEALTHY: Result<(), ApiError> = Err(ApiError::UnhealthyCluster);
 
     #[test]
-    fn a_voter_is_added_to_a_started_and_healthy_cluster() {
+    fn adding_a_member_requires_enough_started_and_healthy_voters() {
         let check = |members: &[(&str, Link)], voter: Result<(), ApiError>, learner: Result<(), ApiError>| {
-            assert_eq!(judge(members, &add(false)), voter, "a voter to {members:?}");
-            assert_eq!(judge(members, &add(true)), learner, "a learner to {members:?}");
+            assert_eq!(judge(members, &add(false)), voter, "adding a voter to {members:?}");
+            assert_eq!(judge(members, &add(true)), learner, "adding a learner to {members:?}");
         };
         check(&[("a", Down)], Ok(()), Ok(()));
         check(&[("", Down)], NOT_STARTED, Ok(()));
@@ -110,18 +118,18 @@ mod tests {
         check(&[("a", Down), ("b", Young)], UNHEALTHY, UNHEALTHY);
         check(&[("a", Down), ("", Steady)], NOT_STARTED, Ok(()));
         check(&[("a", Down), ("b", Steady), ("c", Steady)], Ok(()), Ok(()));
-        // Of four it would need three.
+        // A cluster of four needs three healthy voters.
         check(&[("a", Down), ("b", Steady), ("c", Young)], UNHEALTHY, UNHEALTHY);
         check(&[("a", Down), ("b", Steady), ("", Steady)], NOT_STARTED, Ok(()));
         check(&[("a", Down), ("b", Steady), ("c", Steady), ("d", Down)], Ok(()), Ok(()));
-        // Learners count for nothing.
+        // Learners do not count towards the quorum.
         check(&[("a", Down), ("b", Young), ("c?", Steady)], UNHEALTHY, UNHEALTHY);
     }
 
     #[test]
-    fn a_voter_is_removed_if_the_others_can_do_without() {
+    fn removing_a_voter_requires_a_quorum_of_the_others() {
         let check = |members: &[(&str, Link)], id: u64, expected: Result<(), ApiError>| {
-            assert_eq!(judge(members, &MemberChange::Remove(id)), expected, "{id} of {members:?}");
+            assert_eq!(judge(members, &MemberChange::Remove(id)), expected, "removing {id} from {members:?}");
         };
         check(&[("a", Down)], 1, NOT_STARTED);
         check(&[("a", Down), ("b", Steady)], 2, Ok(()));
@@ -135,14 +143,14 @@ mod tests {
         check(&one_down, 1, UNHEALTHY);
         let all_up = [("a", Down), ("b", Steady), ("c", Steady)];
         (1..=3).for_each(|id| check(&all_up, id, Ok(())));
-        // Nobody of that name: the entry is void, when it is applied.
+        // An unknown ID passes here and is rejected when the entry is applied.
         check(&all_up, 9, Ok(()));
         check(&[("a", Down), ("b?", Steady)], 2, Ok(()));
         check(&[("a", Down), ("b?", Steady)], 1, NOT_STARTED);
     }
 
     #[test]
-    fn a_learner_is_promoted_where_enough_have_started() {
+    fn promoting_a_learner_requires_enough_started_voters() {
         let check = |members: &[(&str, Link)], expected: Result<(), ApiError>| {
             let id = members.len() as u64;
             assert_eq!(judge(members, &MemberChange::Promote(id)), expected, "{members:?}");

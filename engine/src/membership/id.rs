@@ -1,11 +1,14 @@
-//! Ids of members and clusters: hashes, so that the founders of a cluster agree on them without speaking (etcd's
-//! `membership/member.go`, `membership/cluster.go`).
+//! Computes member and cluster IDs as etcd does (`membership/member.go` and `membership/cluster.go`).
+//!
+//! The IDs are hashes of the configuration, so the initial members agree on them without communicating.
 
 use sha1::{Digest, Sha1};
 
-/// The id of a member: first 8 bytes of SHA-1 over its sorted peer URLs and `salt`, without separators.
+/// Returns a member ID: the first 8 bytes of the SHA-1 of the sorted peer URLs and `salt`, without
+/// separators.
 ///
-/// `salt` is the cluster's token for a founder, and the decimal Unix second for one that is added. A name does not count.
+/// `salt` is the cluster token for an initial member, and the Unix time in decimal seconds for a member that
+/// is added later. The member's name does not affect the ID.
 pub fn of_member<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -> u64 {
     let mut urls: Vec<&str> = peer_urls.into_iter().collect();
     urls.sort_unstable();
@@ -15,7 +18,8 @@ pub fn of_member<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -
     first_8(hash)
 }
 
-/// The id of a cluster with these founders: first 8 bytes of SHA-1 over their ids, ascending, 8 bytes each, big-endian.
+/// Returns a cluster ID: the first 8 bytes of the SHA-1 of the initial members' IDs, sorted in ascending
+/// order and encoded as 8 big-endian bytes each.
 pub fn of_cluster(founders: impl IntoIterator<Item = u64>) -> u64 {
     let mut ids: Vec<u64> = founders.into_iter().collect();
     ids.sort_unstable();

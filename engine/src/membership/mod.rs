@@ -1,24 +1,18 @@
-//! The members of the cluster as replicated state: who they are, what may become of them, and how the log says so.
+//! Cluster membership as replicated state.
 //!
-//! Raft knows ids and votes and makes them so (`raft/src/confchange.rs`); names and URLs are kept here, change by the same
-//! entries, and are rows of the index like leases are. What a change may be is decided twice, as in etcd: by the leader
-//! before it is proposed, from what it hears of the others ([`guards`]), and on every member alike when it is applied
-//! ([`Roster::check`]).
+//! The `raft` crate tracks only member IDs and voting rights (`raft/src/confchange.rs`). This module adds
+//! names and URLs. They are changed by the same configuration change entries ([`change`]), held in
+//! [`ClusterMembers`], and stored as rows of the index ([`record`]). [`id`] computes member and cluster IDs.
+//!
+//! As in etcd, a change is validated twice. Before proposing it, the leader checks that it is safe given the
+//! members that it can reach ([`guards`]). When it is applied, every member runs the same deterministic check
+//! ([`ClusterMembers::check`]).
 
-// What members and clusters are called.
-pub mod id;
-
-// Rows of the index.
-pub mod record;
-
-// Changes as entries of the log.
 pub mod change;
-
-// Who belongs to the cluster, and who did.
 pub mod cluster_members;
-
-// What would cost the cluster its quorum.
 pub mod guards;
+pub mod id;
+pub mod record;
 
 pub use change::MemberChange;
 pub use cluster_members::Roster;

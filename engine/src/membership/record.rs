@@ -1,10 +1,11 @@
-//! A member as a row of the index.
+//! Stores members as rows of the index. Sizes are in bytes.
 //!
 //! ```text
 //! table Member   id, big endian, 8  ->  format 1, state 1, reserved 2, name, peer URLs, client URLs
 //! ```
-//! A text is its length, 4, and its bytes; a list is a count, 4, and the texts; little endian. Removed members keep a
-//! row without texts for ever: an id does not come back.
+//! The state is 0 for a voter, 1 for a learner and 2 for a removed member. A string is a 4-byte length
+//! followed by its bytes, and a list is a 4-byte count followed by its strings; both numbers are little
+//! endian. A removed member keeps a row with empty attributes forever, so that its ID cannot be reused.
 
 use bytes::BufMut;
 
@@ -15,17 +16,17 @@ const VOTER: u8 = 0;
 const LEARNER: u8 = 1;
 const REMOVED: u8 = 2;
 
-/// What a row says of an id.
+/// A decoded row of the member table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Row {
-    /// It is a member.
+    /// A current member.
     Member(Member),
-    /// It was one.
+    /// The ID of a removed member.
     Removed(u64),
 }
 
 impl Row {
-    /// The row's key.
+    /// Returns the key of the row.
     pub fn key(&self) -> [u8; 8] {
         match self {
             Row::Member(member) => member.id.to_be_bytes(),
@@ -33,7 +34,7 @@ impl Row {
         }
     }
 
-    /// The row's value.
+    /// Encodes the value of the row.
     pub fn encode(&self) -> Vec<u8> {
         let (state, member) = match self {
             Row::Member(member) => (if member.is_learner { LEARNER } else { VOTER }, member),
@@ -44,7 +45,7 @@ impl Row {
         out
     }
 
-    /// Reads a row of the table; `None` if it is none of this format.
+    /// Decodes a row of the member table. Returns `None` if it is malformed.
     pub fn parse(key: &[u8], value: &[u8]) -> Option<Row> {
         let id = u64::from_be_bytes(key.try_into().ok()?);
         let (&[FORMAT, state, 0, 0], rest) = value.split_first_chunk()? else { return None };
@@ -57,14 +58,14 @@ impl Row {
     }
 }
 
-/// Name and URLs.
+/// Appends the member's name, peer URLs and client URLs.
 pub(super) fn put_attributes(out: &mut Vec<u8>, member: &Member) {
     put_text(out, &member.name);
     put_texts(out, &member.peer_urls);
     put_texts(out, &member.client_urls);
 }
 
-/// Reads [`put_attributes`]' bytes, all of them.
+/// Decodes the output of [`put_attributes`]. Returns `None` if it is malformed or has trailing bytes.
 pub(super) fn parse_attributes(mut rest: &[u8]) -> Option<Member> {
     let name = text(&mut rest)?;
     let peer_urls = texts(&mut rest)?;
@@ -96,7 +97,7 @@ fn text(rest: &mut &[u8]) -> Option<String> {
 }
 
 fn texts(rest: &mut &[u8]) -> Option<Vec<String>> {
-    // Each takes four bytes at least, so that a hostile count reserves nothing.
+    // Each string takes at least four bytes. Reject a larger count before it can cause a large allocation.
     let count = number(rest)?;
     if count > rest.len() / 4 {
         return None;
@@ -109,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_come_back_as_they_were_written_and_others_are_refused() {
+    fn rows_round_trip_and_malformed_rows_are_rejected() {
         let urls = |text: &str| text.split_whitespace().map(String::from).collect();
         let member = Member {
             id: 0x0102,
@@ -123,7 +124,7 @@ mod tests {
             let (key, value) = (row.key(), row.encode());
             assert_eq!(Row::parse(&key, &value), Some(row.clone()));
             for len in 0..value.len() {
-                assert_eq!(Row::parse(&key, &value[..len]), None, "{row:?} up to {len}");
+                assert_eq!(Row::parse(&key, &value[..len]), None, "{row:?} truncated to {len} bytes");
             }
             assert_eq!(Row::parse(&key[1..], &value), None);
             assert_eq!(Row::parse(&key, &[&value[..], b"x"].concat()), None);

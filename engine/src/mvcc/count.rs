@@ -1,5 +1,8 @@
-//! How many keys a range has at some revision, if that is cheap to know: those alive now, without those created since, with
-//! those deleted since. Every further page of a Kubernetes list asks for it.
+//! Counts the keys of a range at a given revision without scanning the range, when that is cheap.
+//!
+//! The index provides the count at the current revision in O(log n). The count at an older revision is
+//! derived from it by subtracting the keys created since and adding the keys deleted since. Kubernetes needs
+//! this for every page of a list after the first, because those pages are read at the revision of the first.
 
 use std::ops::RangeInclusive;
 
@@ -10,36 +13,42 @@ use crate::pager::page::ReadPages;
 use crate::request::KeyRange;
 use crate::types::Seq;
 
-/// Changes that are looked at; beyond this the range is passed.
+/// Maximum number of later changes to examine. If there are more, the range is counted by scanning it.
 const TAIL_MAX: u64 = 16 * 1024;
 
-/// What is known of a range's keys.
+/// The progress of counting the keys in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Count {
-    /// How many there are.
+    /// The final count.
     Known(i64),
-    /// How many there are without the changes of these records, which are not looked at yet.
+    /// A provisional count, and the sequence numbers of the changes that have yet to be undone in it.
     Correcting(i64, RangeInclusive<u64>),
-    /// Nothing: whoever passes the range will know.
+    /// The count is not cheap to compute. The caller must count the keys while it scans the range.
     Unknown,
 }
 
 impl Count {
-    /// Begins with the newest count.
+    /// Starts counting `keys` as of `at`, from the index's count at the view's revision.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page or a record table is not in memory.
     pub fn new<R: ReadPages>(view: &View<'_, R>, keys: KeyRange<'_>, at: At) -> Result<Count, Cold> {
         let count = view.index.count(keys)?;
         if at.revision == view.revision {
             return Ok(Count::Known(count as i64));
         }
         let newest = view.now()?.last;
-        // Looking at one change costs about as much as passing one key.
+        // Examining one change costs about as much as scanning one key, so scan if there are more changes
+        // than keys.
         Ok(match newest.0 - at.last.0 > TAIL_MAX.min(count) {
             true => Count::Unknown,
             false => Count::Correcting(count as i64, at.last.0 + 1..=newest.0),
         })
     }
 
-    /// Goes on with the range it was begun with; false if the budget is used up first.
+    /// Continues the correction. `keys` must be the range passed to [`Count::new`]. Returns `false` if the
+    /// budget ran out first.
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -51,16 +60,17 @@ impl Count {
             if !budget.spend() {
                 return false;
             }
-            let seq = Seq(changes.next().expect("it is not empty"));
+            let seq = Seq(changes.next().expect("the loop condition checked that a change remains"));
             let Ok(record) = view.history.record(seq) else {
-                // Not cheap any more, and more than the cache of cold records might hold at once.
+                // Loading cold records is not cheap, and they might not all fit in the cold record cache.
                 *self = Count::Unknown;
                 return true;
             };
-            let record = record.expect("records above a readable revision are kept");
+            let record = record.expect("records newer than a readable revision are not reclaimed");
             let kv = record.fields();
             if keys.contains(kv.key) {
-                // Only a key that exists can be deleted, and version 1 creates one.
+                // A tombstone means that the key existed before the change, and version 1 means that it did
+                // not.
                 *count += i64::from(record.is_tombstone()) - i64::from(kv.version == 1);
             }
         }
@@ -68,7 +78,7 @@ impl Count {
         true
     }
 
-    /// The count, if it is known.
+    /// Returns the final count, or `None` if it is not known.
     pub fn known(&self) -> Option<i64> {
         match self {
             Count::Known(count) => Some(*count),
@@ -84,7 +94,8 @@ mod tests {
     use crate::request::{DeleteRange, Put, Range, Write};
     use crate::types::Revision;
 
-    /// 40 keys, one revision each from 2 on; then two are overwritten, one deleted, one made anew and one added.
+    /// Creates 40 keys at revisions 2 to 41, then overwrites two, adds one, deletes two, and recreates one of
+    /// those.
     fn world() -> World {
         let mut world = World::calm();
         let mut put = |key: &str| drop(world.run(&Write::Put(Put { key: key.as_bytes(), ..Put::default() })));
@@ -98,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_count_is_corrected_by_what_changed_since_in_slices() {
+    fn count_at_an_old_revision_is_corrected_incrementally() {
         let world = world();
         let view = world.store.view();
         let count_at = |keys: KeyRange<'_>, at: At| {
@@ -119,7 +130,7 @@ mod tests {
         };
         for revision in 1..=view.revision.0 {
             let at = view.at(Revision(revision)).unwrap();
-            // The tail must be shorter than the range.
+            // The correction is used only if there are no more later changes than keys in the range.
             let tail = view.revision.0 - revision;
             let (known, slices) = match tail <= 40 {
                 true => (Some(expected(revision)), (tail as usize).div_ceil(10).max(1)),
@@ -132,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_whose_tail_is_cold_is_left_to_the_walk() {
+    fn count_falls_back_to_a_scan_when_later_changes_are_cold() {
         let mut world = World::new(1, 1000, 0, 0);
         let value = vec![b'v'; 10_000];
         for n in 0..100 {

@@ -1,8 +1,12 @@
-//! HashKV: CRC-32C of the rows up to a revision, to the bit what etcd computes (`server/storage/mvcc/hash.go`), so that
-//! members, and a restored copy, can be compared.
+//! HashKV: the CRC-32C of the key-value rows up to a revision.
 //!
-//! A compaction leaves its own hash behind, of what it saw while it ran; whoever asks for the revision of one of the
-//! last compactions gets that. etcd forgets these hashes when it ends, and so do we.
+//! The result is bit for bit the one that etcd computes (`server/storage/mvcc/hash.go`), so members and
+//! restored copies can be compared with each other. [`rows`](crate::mvcc::rows) determines which rows are
+//! hashed.
+//!
+//! As in etcd, each compaction also produces a hash of the rows that it examined. A request for the revision
+//! of one of the most recent compactions returns that stored hash. The stored hashes are not persistent, in
+//! etcd or here.
 
 use std::collections::VecDeque;
 
@@ -15,47 +19,52 @@ use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::types::Revision;
 
-/// Hashes of compactions that are kept.
+/// Number of compaction hashes that are kept.
 pub const COMPACTIONS_MAX: usize = 10;
 
-/// Name of the bucket, hashed before its rows.
+/// The name of etcd's bbolt bucket, which is hashed before the rows.
 const BUCKET: &[u8] = b"key";
 
-/// A hash and what it is of.
+/// A HashKV result and the revisions that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KvHash {
-    /// CRC-32C.
+    /// The CRC-32C checksum.
     pub hash: u32,
-    /// The compaction it takes into account; -1 if there was none.
+    /// The compaction revision that the hash was computed with, or -1 if the store had not been compacted.
     pub compacted: Revision,
-    /// The revision up to which it goes.
+    /// The last revision that the hash covers.
     pub revision: Revision,
 }
 
-/// A hash being computed.
+/// An incremental computation of one [`KvHash`].
 #[derive(Debug)]
 pub struct HashTask {
     rows: Rows,
     compacted: Revision,
-    /// Newest revision when it began, for the answer's header.
+    /// The store's revision when the task was created, for the response header.
     current: Revision,
     hash: u32,
 }
 
 impl HashTask {
-    /// The hash at a revision as a client asks for it; 0 is the newest.
+    /// Starts the hash for a HashKV request. A `requested` revision of 0 means the current revision.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::Compacted`] if the revision is positive but below the compaction revision, and
+    /// [`ApiError::FutureRevision`] if it is above the current revision.
     pub fn new<R>(view: &View<'_, R>, asked: i64) -> Result<HashTask, ApiError> {
         let revision = match asked {
             0 => view.revision,
             1.. if asked < view.compacted.0 => return Err(ApiError::Compacted),
             1.. if asked > view.revision.0 => return Err(ApiError::FutureRevision),
-            // Of a negative revision etcd hashes no row at all.
+            // A negative revision is accepted, and no rows are hashed, as in etcd.
             _ => Revision(asked),
         };
         Ok(HashTask::begin(Purpose::Hash, view.compacted, revision, view.revision))
     }
 
-    /// The hash that a compaction at `revision` leaves, after one at `before`.
+    /// Starts the hash of a compaction at `revision`. `before` is the previous compaction revision.
     pub fn of_compaction(before: Revision, revision: Revision) -> HashTask {
         HashTask::begin(Purpose::Compaction, before, revision, revision)
     }
@@ -65,17 +74,21 @@ impl HashTask {
         HashTask { rows, compacted, current, hash: crc32c::crc32c(BUCKET) }
     }
 
-    /// Versions that are not dead at this revision are still needed.
+    /// Returns the revision that the reclaim watermark must not exceed while the task runs.
     pub fn pin(&self) -> Revision {
         self.compacted
     }
 
-    /// The newest revision when it began.
+    /// Returns the store's revision when the task was created.
     pub fn current(&self) -> Revision {
         self.current
     }
 
-    /// Goes on.
+    /// Hashes more rows, until the hash is complete or the budget is used up.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. The task resumes where it stopped.
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -91,22 +104,26 @@ impl HashTask {
     }
 }
 
-/// Hashes of the last compactions, and those being computed.
+/// The hashes of the most recent compactions, including those that are still being computed.
 #[derive(Debug, Default)]
 pub struct CompactionHashes {
-    /// In order; the first one is under way.
+    /// Unfinished hashes in compaction order. Only the first is in progress.
     pending: VecDeque<HashTask>,
-    /// Ascending.
+    /// Finished hashes in ascending order of revision.
     done: VecDeque<KvHash>,
 }
 
 impl CompactionHashes {
-    /// There was a compaction at `revision`, after one at `before`.
+    /// Queues the hash of a compaction at `revision`. `before` is the previous compaction revision.
     pub fn push(&mut self, before: Revision, revision: Revision) {
         self.pending.push_back(HashTask::of_compaction(before, revision));
     }
 
-    /// Goes on with what is under way. `Done` when nothing is.
+    /// Works on the queued hashes until the budget is used up. Returns [`Progress::Done`] when none is left.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. The work resumes where it stopped.
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -123,27 +140,27 @@ impl CompactionHashes {
         Ok(Progress::Done(()))
     }
 
-    /// The hash that the compaction at this revision left.
+    /// Returns the hash of the compaction at `revision`, if it is finished and still kept.
     pub fn at(&self, revision: i64) -> Option<KvHash> {
         self.done.iter().find(|hash| hash.revision.0 == revision).copied()
     }
 
-    /// Compactions whose hashes are kept, ascending.
+    /// Iterates over the revisions of the stored hashes in ascending order.
     pub fn revisions(&self) -> impl Iterator<Item = Revision> {
         self.done.iter().map(|hash| hash.revision)
     }
 
-    /// Whether the hash of the compaction at this revision is still being computed.
+    /// Returns whether the hash of the compaction at `revision` is queued or in progress.
     pub fn is_pending(&self, revision: i64) -> bool {
         self.pending.iter().any(|task| task.rows.revision().0 == revision)
     }
 
-    /// Whether any hash is being computed.
+    /// Returns whether any hash is queued or in progress.
     pub fn is_busy(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Versions that are not dead at this revision are still needed; `None` if nothing is.
+    /// Returns the revision that the reclaim watermark must not exceed, or `None` if no hash is pending.
     pub fn pin(&self) -> Option<Revision> {
         self.pending.front().map(HashTask::pin)
     }
@@ -159,11 +176,11 @@ mod tests {
     use crate::mvcc::wire;
     use crate::request::{Compact, DeleteRange, KeyRange, Put, Write};
 
-    /// etcd's store, as far as hashes go, by its own rules: rows that are there, and what a compaction deletes.
+    /// A model of etcd's `key` bucket that follows etcd's rules for compaction and hashing.
     #[derive(Default)]
     struct Etcd {
         rows: Vec<Stored>,
-        /// Created and version of what exists.
+        /// The create revision and version of each existing key.
         live: BTreeMap<Vec<u8>, (i64, i64)>,
         revision: i64,
         compacted: i64,
@@ -202,7 +219,8 @@ mod tests {
             self.rows.push(Stored { at: (main, sub), name, tombstone, bytes });
         }
 
-        /// Newest rows of their keys, tombstones only if `tombstones_at` is their revision.
+        /// Returns the revision of each key's newest row at `at`. A tombstone is included only if its
+        /// revision is `tombstones_at`.
         fn keep(&self, at: i64, tombstones_at: i64) -> BTreeSet<(i64, u32)> {
             let newest: BTreeMap<&[u8], &Stored> =
                 self.rows.iter().filter(|row| row.at.0 <= at).map(|row| (&row.name[..], row)).collect();
@@ -280,7 +298,7 @@ mod tests {
                 for (sub, key) in (0..).zip(gone) {
                     etcd.push(sub, &key, None);
                 }
-                // An empty end would be a single key.
+                // `end` is never empty, because that would select a single key.
                 let keys = KeyRange::new(&name, &end);
                 world.run(&Write::DeleteRange(DeleteRange { keys, prev_kv: false })).unwrap();
             }
@@ -295,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_are_etcds_whatever_is_cold_and_however_it_is_sliced() {
+    fn hashes_match_etcd_model_despite_cache_misses_and_small_budgets() {
         for seed in 0..60 {
             let mut random = Random(seed);
             let (slice_max, evict_one_in) = if seed % 2 == 0 { (1 << 20, 0) } else { (5, 3) };
@@ -328,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_that_are_not_there() {
+    fn compacted_and_future_revisions_are_rejected_and_negative_ones_hash_no_rows() {
         let mut world = World::calm();
         for n in 0..4u8 {
             world.run(&Write::Put(Put { key: &[n + 1], ..Put::default() })).unwrap();
@@ -344,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_compactions_are_remembered() {
+    fn hashes_of_the_last_ten_compactions_are_kept() {
         let mut world = World::calm();
         for n in 0..20u8 {
             world.run(&Write::Put(Put { key: &[n + 1], ..Put::default() })).unwrap();

@@ -1,8 +1,12 @@
-//! Each key's newest version at a revision, as a set of records: what a compaction there would keep.
+//! The set of records that are the newest version of their key at a given revision.
 //!
-//! Whoever passes the history in order needs to know of each old record whether a newer one of its key follows. Asking
-//! the index for each would read its pages in any order; passing the index once reads each page once. The set takes two
-//! bits a record where survivors are dense, and at most about 60 bytes a key where they are not.
+//! A compaction at that revision would keep exactly these records, apart from tombstones. A sequential
+//! pass over the history must know, for each old record, whether a newer version of its key exists. Looking
+//! up each record's key would read index pages in random order, so the set is built beforehand with one scan
+//! that reads each index page once.
+//!
+//! The set is a sparse bitmap of sequence numbers. It takes about two bits per record where its members are
+//! dense, and at most about 60 bytes per key where they are not.
 
 use std::collections::BTreeMap;
 
@@ -13,33 +17,39 @@ use crate::pager::page::ReadPages;
 use crate::request::KeyRange;
 use crate::types::Seq;
 
-/// The set, and how far it is built.
+/// The set of each key's newest record at one revision, built incrementally from a scan of the index.
 #[derive(Debug)]
 pub struct Survivors {
     at: At,
-    /// Records after this one are not asked for.
+    /// The highest sequence number that will be queried. Later records are not stored.
     bound: Seq,
-    /// The last key passed.
+    /// The last key scanned so far.
     after: Option<Vec<u8>>,
     complete: bool,
     any_live: bool,
     blocks: BTreeMap<u64, Block>,
 }
 
-/// One bit a record.
+/// One bit for each of `BLOCK_RECORDS` consecutive sequence numbers.
 type Block = [u64; 4];
 
 const BLOCK_RECORDS: u64 = 4 * 64;
 const _: () = assert!(size_of::<Block>() as u64 * 8 == BLOCK_RECORDS);
 
 impl Survivors {
-    /// The versions that exist at `at`, or are its tombstones, as far as their records are not after `bound`.
+    /// Starts building the set of each key's newest record as of `at`, including tombstones. Records after
+    /// `bound` are left out.
     pub fn new(at: At, bound: Seq) -> Survivors {
         let complete = bound == Seq(0);
         Survivors { at, bound, after: None, complete, any_live: false, blocks: BTreeMap::new() }
     }
 
-    /// Goes on; true when the set is complete.
+    /// Continues building the set until the budget is used up. Returns `true` when the set is complete.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page or a record must be loaded first. The scan resumes at the
+    /// same key.
     pub fn advance<R: ReadPages>(&mut self, view: &View<'_, R>, budget: &mut Budget) -> Result<bool, Cold> {
         if self.complete {
             return Ok(true);
@@ -58,7 +68,7 @@ impl Survivors {
                 return Ok(false);
             }
             if let Some(seq) = view.history.seq_at(entry.seq, self.at.last)? {
-                // Only the first live key makes a difference: later ones need not be read.
+                // Once one live key has been found, no further records need to be read for `any_live`.
                 if !self.any_live {
                     self.any_live = match seq == entry.seq {
                         true => entry.is_live(),
@@ -75,18 +85,23 @@ impl Survivors {
         }
     }
 
-    /// Whether a record, which is not after the bound, is its key's newest.
+    /// Returns whether record `seq` is in the set. The set must be complete, and `seq` must not exceed the
+    /// bound.
     pub fn contains(&self, seq: Seq) -> bool {
-        debug_assert!(self.complete && seq <= self.bound, "record {seq} of {:?}", self.bound);
+        debug_assert!(
+            self.complete && seq <= self.bound,
+            "the set is incomplete, or record {seq} is beyond its bound {:?}",
+            self.bound
+        );
         self.blocks.get(&(seq.0 / BLOCK_RECORDS)).is_some_and(|block| block[word_of(seq)] & bit_of(seq) != 0)
     }
 
-    /// The revision it is of.
+    /// Returns the point in the history that the set describes.
     pub fn at(&self) -> At {
         self.at
     }
 
-    /// Whether any key exists.
+    /// Returns whether any key existed at that point. The set must be complete and have a nonzero bound.
     pub fn any_live(&self) -> bool {
         self.any_live
     }
@@ -100,7 +115,7 @@ fn bit_of(seq: Seq) -> u64 {
     1 << (seq.0 % 64)
 }
 
-// What a set holds is tested with `rows` and `hash`.
+// The tests of `rows` and `hash` cover the contents of the set in more detail.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,7 +123,7 @@ mod tests {
     use crate::request::{DeleteRange, Put, Write};
 
     #[test]
-    fn a_set_is_of_its_revision_however_the_store_goes_on() {
+    fn live_set_is_unaffected_by_writes_while_it_is_built() {
         let mut world = World::calm();
         let put = |world: &mut World, n: u64| {
             let key = format!("key{:03}", n % 300).into_bytes();

@@ -1,70 +1,67 @@
-//! Many versions of every key: the index of newest versions and the history of all of them.
+//! The multi-version key-value store, which corresponds to etcd's `mvcc` package.
 //!
-//! A *revision* is a transaction that changed something; within it, changes are numbered by *sub revision*. A key
-//! lives in *generations*: a put opens one (create revision, version 1), further puts raise the version, a delete
-//! ends it with a *tombstone*. *Compaction* at R forgets, for every key, all versions but the newest at or below R.
+//! # Data model
+//!
+//! The model is etcd's. Each transaction that changes something creates a *revision*, and the changes within
+//! it are numbered by *sub revision*. A key lives in *generations*: the first put creates the key at version
+//! 1, further puts increment the version, and a delete ends the generation with a *tombstone*. *Compaction*
+//! at revision R discards, for every key, all versions before the newest one at or below R.
+//!
+//! # Storage
+//!
+//! - The [`history`] is an append-only log with one record for every version of every key.
+//! - The [`index`] is a copy-on-write B+tree that maps each key to its newest record. It also holds the
+//!   metadata tables, such as leases, users and members.
+//! - [`reclaim`] frees the space of the records that a compaction has made obsolete.
+//! - [`wire`] encodes the `KeyValue` messages that the records contain.
+//!
+//! # Writing and reading
+//!
+//! The [`store`] applies changes and publishes them as immutable versions. Readers use a [`view`] of one
+//! version, and [`published`] passes a version to other threads. [`range`] and [`range_stream`] execute range
+//! requests on top of [`scan`]. [`rows`] and [`live_set`] reconstruct the contents of etcd's `key` bucket,
+//! for snapshots and for [`hash`], which implements HashKV.
+//!
+//! No operation here waits for the disk. One that needs data that is not in memory returns a [`CacheMiss`].
+//! Long operations take a [`Budget`](scan::Budget), stop when it is used up, and resume in a later call.
 
-// The one protobuf message the store writes itself.
-pub mod wire;
-
-// Every version, in revision order.
-pub mod history;
-
-// The newest version of every key, and the small tables: a copy-on-write tree.
-pub mod index;
-
-// Records that compaction made dead, and the space they take.
-pub mod reclaim;
-
-// One version of the store, for reading.
-pub mod view;
-
-// A scan at one revision, in slices.
-pub mod scan;
-
-// How many keys a range has.
 mod count;
-
-// Versions in the order that a range asks for.
-mod sorted;
-
-// A range, from request to list of records.
-pub mod range;
-
-// A range whose answer comes in parts.
-pub mod range_stream;
-
-// Each key's newest version at a revision, as a set of records.
-pub mod live_set;
-
-// The rows that etcd would hold, in its order.
-pub mod rows;
-
-// The hash of those rows, and what is kept of compactions.
 pub mod hash;
-
-// The version being built and the one readers see.
-pub mod store;
-
-// The latter as other cores find it.
+pub mod history;
+pub mod index;
+pub mod live_set;
 pub mod published;
+pub mod range;
+pub mod range_stream;
+pub mod reclaim;
+pub mod rows;
+pub mod scan;
+mod sorted;
+pub mod store;
+pub mod view;
+pub mod wire;
 
 use crate::pager::page::PageNo;
 
-/// What must be brought into memory before a read can go on. The reader gives up, has it fetched, and starts over.
+/// The reason why a read cannot continue: data must be loaded from disk first, or the stored data is corrupt.
+///
+/// For every variant except [`CacheMiss::Corrupt`], the caller requests the load and retries the read when it
+/// has completed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cold {
-    /// A page of the index.
+    /// This page of the index is not in memory.
     Page(PageNo),
-    /// A record of the history.
+    /// This record of the history is not in memory.
     Record(crate::types::Seq),
-    /// The table of the history chunk that begins with this record.
+    /// The record table of the history chunk that starts at this sequence number is not in memory.
     Table(crate::types::Seq),
-    /// All of the history chunk that begins with this record, and some behind it.
+    /// A sequential reader needs the whole history chunk that starts at this sequence number. The following
+    /// chunks are read ahead.
     Run(crate::types::Seq),
-    /// The whole history chunk that begins with this record; only reclaim asks for it.
+    /// Reclaim needs the whole history chunk that starts at this sequence number.
     Chunk(crate::types::Seq),
-    /// Stored bytes are not what was written; the text names file and offset. The process must end.
+    /// Stored data failed validation, and the message says where. The error is fatal and the process must
+    /// exit.
     Damaged(String),
 }
 

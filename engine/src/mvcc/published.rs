@@ -1,26 +1,30 @@
-//! What goes with a published version, in the words that its root travels with: enough to read it on any core.
+//! The description of a published store version that is passed to other threads.
+//!
+//! The pager publishes the root page of each version together with a [`Tag`] of six 64-bit words. This module
+//! defines what the store puts in those words, which is everything that a frontend thread needs in order to
+//! read the version.
 
 use crate::mvcc::index::Root;
 use crate::mvcc::store::State;
 use crate::pager::{Tag, Version};
 use crate::types::{Revision, Seq};
 
-/// A published version.
+/// One published version of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Published {
-    /// The tree.
+    /// The root of the index.
     pub root: Root,
-    /// Its revisions.
+    /// The current revision and the compaction revision.
     pub state: State,
-    /// Records of the history below this belong to it.
+    /// The sequence number of the first history record that is not part of this version.
     pub next_seq: Seq,
 }
 
 impl Published {
-    /// A store in which there never was anything.
+    /// The version of a store that has never been written.
     const EMPTY: Published = Published { root: Root::EMPTY, state: State::INITIAL, next_seq: Seq(1) };
 
-    /// The words; the root's page goes by itself.
+    /// Encodes every field except the root page number, which the pager publishes separately.
     pub fn tag(&self) -> Tag {
         [
             u64::from(self.root.height),
@@ -32,7 +36,7 @@ impl Published {
         ]
     }
 
-    /// Reads them back.
+    /// Decodes a version that was published with [`Published::tag`].
     pub fn of(version: &Version) -> Published {
         let Some(page) = version.root else { return Published::EMPTY };
         let [height, live, entries, revision, compacted, next_seq] = version.tag;

@@ -1,7 +1,11 @@
-//! A range, from request to list of records, in etcd's order of steps (`server/etcdserver/txn/range.go`): resolve the
-//! revision, fetch in key order, filter, sort, cut.
+//! Executes a range request, producing the sequence numbers of the records to return.
 //!
-//! The count ignores limit and filters. Where it is not cheap to know, the whole range is passed.
+//! The steps follow etcd's order (`server/etcdserver/txn/range.go`): resolve the revision, fetch in key
+//! order, filter, sort, and apply the limit. The response encoder later copies the records themselves from
+//! the history.
+//!
+//! As in etcd, the response's `count` ignores the limit and the filters. If the count cannot be computed
+//! cheaply, the whole range is scanned even when the limit has been reached.
 
 use crate::error::ApiError;
 use crate::mvcc::Cold;
@@ -15,23 +19,26 @@ use crate::request::{Range, RangeEnd, SortOrder, SortTarget};
 use crate::response::{KvList, Kvs, RangeAnswer};
 use crate::types::{Revision, Seq};
 
-/// An unsorted answer with more keys than this walks the index a second time instead of keeping a list. Few, where the
-/// model tests should meet both.
+/// Maximum number of keys for which an unsorted response keeps a list of records.
+///
+/// A larger response scans the index a second time while it is sent ([`LazyKvList`]). Tests use a small value
+/// so that they cover both cases.
 pub const LIST_MAX: u64 = if cfg!(test) { 20 } else { 16 * 1024 };
 
-/// A range being read.
+/// A range request in progress. [`RangeTask::advance`] runs it in bounded steps.
 #[derive(Debug)]
 pub struct RangeTask {
     plan: Plan,
-    /// What the header shows.
+    /// The revision for the response header.
     header: Revision,
     count: Count,
     walk: Walk,
-    /// The range was passed as far as the answer needs it.
+    /// Whether the scan has covered as much of the range as the response needs.
     walked: bool,
     picks: Picks,
 }
 
+/// The options of a range request that remain relevant after the scan has been set up.
 #[derive(Debug)]
 struct Plan {
     limit: Option<u64>,
@@ -43,6 +50,7 @@ struct Plan {
 }
 
 impl Plan {
+    /// Returns whether the response order differs from ascending key order.
     fn is_sorted(&self) -> bool {
         match (self.target, self.order) {
             (_, SortOrder::Descend) => true,
@@ -51,36 +59,40 @@ impl Plan {
         }
     }
 
-    /// Keys to fetch before sorting, if not all: etcd fetches one more than the limit, but only when it thinks
-    /// that no later step could need the others.
+    /// Returns the number of keys to fetch before sorting, or `None` to fetch all of them.
+    ///
+    /// etcd fetches only `limit + 1` keys if the request has no sort order and no filter, even when a sort
+    /// target then reorders them. The same bound is safe whenever the response is in key order.
     fn fetch_max(&self) -> Option<u64> {
         let plain = self.order == SortOrder::None && !self.filtered;
         self.limit.filter(|_| plain || !self.is_sorted()).map(|limit| limit + 1)
     }
 }
 
-/// The versions found so far.
+/// The versions that the scan has found so far.
 #[derive(Debug, Default)]
 struct Picks {
     seqs: Vec<Seq>,
-    /// Those of a sorted answer, before they are listed.
+    /// Collects the versions of a sorted response until they are moved to `seqs`.
     sorted: Option<Sorted>,
+    /// Number of versions that passed the filter and were fetched.
     kept: u64,
     encoded_len: u64,
+    /// Number of existing keys scanned, regardless of the filter and the limit.
     counted: i64,
 }
 
-/// How far a task came.
+/// The result of one step of an incremental task.
 #[derive(Debug)]
 pub enum Progress<T> {
-    /// It is finished.
+    /// The task has finished with this result.
     Done(T),
-    /// The budget is used up.
+    /// The task is unfinished and must be advanced again, usually because the budget is used up.
     More,
 }
 
 impl<T> Progress<T> {
-    /// Changes what is done.
+    /// Applies `f` to the result of a finished task.
     pub fn map<U>(self, f: impl FnOnce(T) -> U) -> Progress<U> {
         match self {
             Progress::Done(done) => Progress::Done(f(done)),
@@ -89,7 +101,13 @@ impl<T> Progress<T> {
     }
 }
 
-/// Resolves the revision a range asks for.
+/// Returns the revision that a range request reads. A `requested` revision of 0 or less means the current
+/// one.
+///
+/// # Errors
+///
+/// Returns [`ApiError::FutureRevision`] if `requested` is above `current`, and [`ApiError::Compacted`] if it
+/// is below `compacted`.
 pub fn resolve(asked: i64, current: Revision, compacted: Revision) -> Result<Revision, ApiError> {
     match asked {
         ..=0 => Ok(current),
@@ -99,7 +117,12 @@ pub fn resolve(asked: i64, current: Revision, compacted: Revision) -> Result<Rev
     }
 }
 
-/// Reads one key without keeping anything: the shape of most reads.
+/// Executes a request for a single key in one step. This is the fast path for the most common kind of read.
+///
+/// # Errors
+///
+/// The outer error is a [`CacheMiss`], after which the caller retries. The inner error comes from [`resolve`]
+/// and is returned to the client.
 pub fn read_one<R: ReadPages>(
     view: &View<'_, R>,
     range: &Range<'_>,
@@ -134,13 +157,18 @@ pub fn read_one<R: ReadPages>(
     }))
 }
 
-/// Whether [`read_one`] answers this range.
+/// Returns whether the request names a single key, so that [`read_one`] can execute it.
 pub fn is_single(range: &Range<'_>) -> bool {
     range.keys.end == RangeEnd::Single
 }
 
 impl RangeTask {
-    /// A range of any shape, seen from `view`.
+    /// Starts any kind of range request against `view`.
+    ///
+    /// # Errors
+    ///
+    /// The outer error is a [`CacheMiss`], after which the caller retries. The inner error comes from
+    /// [`resolve`] and is returned to the client.
     pub fn new<R: ReadPages>(
         view: &View<'_, R>,
         range: &Range<'_>,
@@ -148,7 +176,19 @@ impl RangeTask {
         RangeTask::seen_at(view, view.state(), range)
     }
 
-    /// The same as it would have been when `seen` was published, which must be pinned since.
+    /// Starts a range request as if it had arrived when the store's revisions were `state`.
+    ///
+    /// The caller must have kept the revision to be read pinned since then, so that reclaim has not freed its
+    /// records.
+    ///
+    /// # Errors
+    ///
+    /// The outer error is a [`CacheMiss`], after which the caller retries. The inner error comes from
+    /// [`resolve`] and is returned to the client.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the revision to be read is newer than `view`.
     pub fn seen_at<R: ReadPages>(
         view: &View<'_, R>,
         seen: State,
@@ -174,12 +214,17 @@ impl RangeTask {
         Ok(Ok(RangeTask { plan, header: seen.revision, count, walk, walked: false, picks }))
     }
 
-    /// The revision that it reads.
+    /// Returns the revision that the task reads. The caller must keep it pinned until the response has been
+    /// sent.
     pub fn pinned(&self) -> Revision {
         self.walk.revision()
     }
 
-    /// Goes on until the answer is there or the budget is used up.
+    /// Continues the request until the response is complete or the budget is used up.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. The task resumes where it stopped.
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -197,7 +242,7 @@ impl RangeTask {
         Ok(Progress::Done(self.finish()))
     }
 
-    /// Passes as much of the range as the answer needs; false if the budget is used up first.
+    /// Scans as much of the range as the response needs. Returns `false` if the budget ran out first.
     fn pass<R: ReadPages>(&mut self, view: &View<'_, R>, budget: &mut Budget) -> Result<bool, Cold> {
         let (plan, picks, has_count) = (&self.plan, &mut self.picks, self.count.known().is_some());
         let wants_list = !plan.count_only;
@@ -210,7 +255,7 @@ impl RangeTask {
                 picks.add(view, plan, &found, budget)?;
             }
             picks.counted += 1;
-            // Without a count the rest must be passed too, to know it.
+            // If the count is unknown, the scan must continue past the limit to compute it.
             Ok(!has_count || fetch_max.is_none_or(|max| picks.kept < max))
         })
     }
@@ -236,21 +281,29 @@ impl RangeTask {
     }
 }
 
-/// An answer too long to list: what to walk again, and how much will come.
+/// The contents of an unsorted response with more than [`LIST_MAX`] keys.
+///
+/// The records are not listed in memory. The range is scanned again, in batches, while the response is sent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LongList {
-    /// The scan, at its beginning.
+    /// The scan that produces the records. It starts at the beginning of the range.
     pub walk: Walk,
-    /// Pairs still to come; a limit may end it before the keys do.
+    /// Number of key-value pairs still to be produced. With a limit, this reaches 0 before the scan ends.
     pub left: u64,
-    /// See [`KvList::encoded_len`].
+    /// Encoded size of all pairs, in bytes; see [`KvList::encoded_len`].
     pub encoded_len: u64,
-    /// See [`KvList::keys_only`].
+    /// Whether values are omitted; see [`KvList::keys_only`].
     pub keys_only: bool,
 }
 
 impl LongList {
-    /// The next records, at most `max`; fewer, or none, when the budget is used up first.
+    /// Returns the sequence numbers of the next records, at most `max` of them.
+    ///
+    /// The result is shorter, and may be empty, if the budget runs out or a cache miss interrupts the scan.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] only if it occurs before any record was found.
     pub fn next<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -289,7 +342,7 @@ impl Picks {
             let key = sort_key(view, plan.target, self.kept, found, budget)?;
             sorted.add(key, found.seq, encoded_len, budget);
         } else if plan.limit.is_none_or(|limit| self.kept < limit) {
-            // The one beyond the limit only tells that there is more.
+            // One key beyond the limit is fetched only to set `more`, so it is not listed.
             self.encoded_len += encoded_len;
             if self.seqs.len() as u64 <= LIST_MAX {
                 self.seqs.push(found.seq);
@@ -299,7 +352,7 @@ impl Picks {
         Ok(())
     }
 
-    /// Lists what was sorted, if anything; false if the budget is used up first.
+    /// Moves the sorted versions, if there are any, to `seqs`. Returns `false` if the budget ran out first.
     fn list_sorted(&mut self, budget: &mut Budget) -> bool {
         let Picks { sorted, seqs, encoded_len, .. } = self;
         sorted.as_mut().is_none_or(|sorted| {
@@ -311,7 +364,7 @@ impl Picks {
     }
 }
 
-/// What the `nth` version found is sorted by.
+/// Returns the sort key of `found`, which is the `nth` version that the scan fetched.
 fn sort_key<R: ReadPages>(
     view: &View<'_, R>,
     target: SortTarget,
@@ -320,13 +373,13 @@ fn sort_key<R: ReadPages>(
     budget: &mut Budget,
 ) -> Result<SortKey, Cold> {
     Ok(SortKey::Number(match target {
-        // In key order they are found.
+        // Versions are found in key order, so the position can stand in for the key.
         SortTarget::Key | SortTarget::Unknown(_) => nth as i64,
         SortTarget::Version => found.version,
         SortTarget::Create => found.created.0,
         SortTarget::Mod => found.modified.0,
         SortTarget::Value => {
-            let record = view.history.record(found.seq)?.expect("a version that exists has its record");
+            let record = view.history.record(found.seq)?.expect("a version that the scan found has a record");
             let value = record.fields().value;
             budget.charge(value.len());
             return Ok(SortKey::Value(value.to_vec()));
@@ -334,13 +387,13 @@ fn sort_key<R: ReadPages>(
     }))
 }
 
-// How ranges answer is tested with `apply`, against a model; here is what no answer shows.
+// The tests in `apply` check range responses against a model. The test here covers only revision resolution.
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn revisions_are_resolved_between_compaction_and_now() {
+    fn revision_must_be_between_compaction_and_current() {
         let check = |asked, compacted, expected: Result<i64, ApiError>| {
             let resolved = resolve(asked, Revision(9), Revision(compacted));
             assert_eq!(resolved, expected.map(Revision), "{asked} of {compacted}..=9");

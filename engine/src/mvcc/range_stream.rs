@@ -1,8 +1,10 @@
-//! A range whose answer comes in parts, each a message of its own, so that neither side ever holds all of it:
-//! `RangeStream` of etcd 3.7.
+//! Executes etcd 3.7's `RangeStream`, which returns a range as several messages so that neither side has to
+//! hold all of it.
 //!
-//! All parts are of one revision, whatever is written or compacted meanwhile. How many keys a part has follows etcd
-//! (`server/etcdserver/v3_server.go`): few at first, then as many as come near a wanted length.
+//! All messages show the same revision, regardless of concurrent writes and compactions. The number of keys
+//! per message follows etcd (`server/etcdserver/v3_server.go`): it starts small, and is doubled or halved
+//! until the messages are close to a target size. Each message is called a chunk here; these chunks are
+//! unrelated to the chunks of the history.
 
 use crate::error::ApiError;
 use crate::mvcc::Cold;
@@ -14,23 +16,23 @@ use crate::request::{Filter, Range};
 use crate::response::KvList;
 use crate::types::Revision;
 
-/// Keys of the first part.
+/// Number of keys in the first chunk.
 const FIRST: u64 = 10;
 
-/// A range being answered in parts.
+/// A `RangeStream` request in progress.
 #[derive(Debug)]
 pub struct Chunks {
-    /// First of all, how many keys there are.
+    /// A count-only range that runs before the first chunk, to determine how many keys will be sent.
     counting: RangeTask,
     walk: Walk,
-    /// Keys in the answer at most.
+    /// Maximum number of keys in all chunks together.
     limit: u64,
     keys_only: bool,
-    /// A part should be about so many bytes long.
+    /// Target size of a chunk, in bytes.
     wanted_len: u64,
-    /// Keys of the next part at most.
+    /// Maximum number of keys in the next chunk.
     size: u64,
-    /// What is known of the next part.
+    /// The keys collected so far for the next chunk.
     next: KvList,
     stage: Stage,
 }
@@ -39,34 +41,41 @@ pub struct Chunks {
 enum Stage {
     /// The keys are being counted.
     Counting,
-    /// So many are still to come.
+    /// Chunks are being produced, and `remaining` keys have not been returned yet.
     Sending { left: u64, end: ChunkEnd },
-    /// The last part was taken.
+    /// The last chunk has been returned.
     Over,
 }
 
-/// A part of an answer.
+/// One message of a `RangeStream` response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Chunk {
-    /// Its keys.
+    /// The key-value pairs in this message.
     pub kvs: KvList,
-    /// With the last part: what is true of the whole.
+    /// The fields that describe the whole response. Only the last chunk has them.
     pub end: Option<ChunkEnd>,
 }
 
-/// What the last part says of the whole.
+/// The fields of the last chunk that describe the whole response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkEnd {
-    /// For the header: the store's revision when the request came.
+    /// The store's revision when the request arrived, for the response header.
     pub revision: Revision,
-    /// A limit left keys out.
+    /// Whether the limit excluded any keys.
     pub more: bool,
-    /// Keys in the range, those left out included.
+    /// Number of keys in the range, regardless of the limit.
     pub count: i64,
 }
 
 impl Chunks {
-    /// A range in key order, without filters, seen from `view`; parts are to be about `wanted_len` bytes long.
+    /// Starts a stream over `range` whose chunks are about `target_len` bytes each.
+    ///
+    /// Keys are returned in ascending order. The request's sort options and filters are not applied.
+    ///
+    /// # Errors
+    ///
+    /// The outer error is a [`CacheMiss`], after which the caller retries. The inner error is
+    /// [`ApiError::Compacted`] or [`ApiError::FutureRevision`] and is returned to the client.
     pub fn new<R: ReadPages>(
         view: &View<'_, R>,
         range: &Range<'_>,
@@ -94,12 +103,18 @@ impl Chunks {
         }))
     }
 
-    /// The revision that it reads.
+    /// Returns the revision that the stream reads. The caller must keep it pinned until the last chunk has
+    /// been sent.
     pub fn pinned(&self) -> Revision {
         self.walk.revision()
     }
 
-    /// The next part; none when the last one was taken.
+    /// Works on the next chunk until it is complete or the budget is used up. After the last chunk, returns
+    /// `Done(None)`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. The stream resumes where it stopped.
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -110,7 +125,7 @@ impl Chunks {
                 return Ok(Progress::More);
             };
             let left = self.limit.min(counted.count as u64);
-            // Who asks for the count alone is not told that there are keys.
+            // A count-only request has a limit of 0 and never sets `more`.
             let more = left > 0 && left < counted.count as u64;
             let end = ChunkEnd { revision: counted.revision, more, count: counted.count };
             self.stage = Stage::Sending { left, end };
@@ -121,7 +136,7 @@ impl Chunks {
             return Ok(Progress::More);
         }
         let kvs = KvList { keys_only: self.keys_only, ..std::mem::take(&mut self.next) };
-        assert_eq!(kvs.seqs.len() as u64, wanted, "fewer keys than were counted");
+        assert_eq!(kvs.seqs.len() as u64, wanted, "the scan found fewer keys than were counted");
         self.size = self.next_size(kvs.encoded_len);
         self.stage = match left - wanted {
             0 => Stage::Over,
@@ -131,7 +146,8 @@ impl Chunks {
         Ok(Progress::Done(Some(Chunk { kvs, end })))
     }
 
-    /// Adds keys to the next part until it has `wanted`; false if the budget was used up first.
+    /// Adds keys to the next chunk until it has `key_count` of them. Returns `false` if the budget ran out
+    /// first.
     fn gather<R: ReadPages>(
         &mut self,
         wanted: u64,
@@ -146,7 +162,8 @@ impl Chunks {
         })
     }
 
-    /// Twice or half as many keys, if the last part was far from the wanted length.
+    /// Returns the number of keys for the next chunk. It is doubled or halved if the last chunk missed the
+    /// target size by more than a factor of two.
     fn next_size(&self, last_len: u64) -> u64 {
         match last_len {
             _ if last_len < self.wanted_len / 2 => (self.size * 2).min(LIST_MAX),
@@ -168,7 +185,7 @@ mod tests {
         world.run(&Write::Put(Put { key: key.as_bytes(), value: VALUE, ..Put::default() })).unwrap();
     }
 
-    /// 200 keys, one revision each from 2 on.
+    /// Creates 200 keys at revisions 2 to 201.
     fn world() -> World {
         let mut world = World::calm();
         (0..200).for_each(|n| put(&mut world, &format!("k{n:03}")));
@@ -179,7 +196,7 @@ mod tests {
         Range::of(KeyRange::new(b"k", b"l"))
     }
 
-    /// All parts, with a change of the store before each slice of `budget`.
+    /// Reads all chunks in steps of `budget`, writing to the store before each step.
     fn read(world: &mut World, range: &Range<'_>, budget: u32) -> Vec<Chunk> {
         let mut chunks = Chunks::new(&world.store.view(), range, 2000).unwrap().unwrap();
         let mut parts = Vec::new();
@@ -199,11 +216,12 @@ mod tests {
     }
 
     #[test]
-    fn parts_grow_to_the_wanted_length_and_are_of_one_revision() {
+    fn chunks_grow_to_the_target_size_and_show_one_revision() {
         for budget in [1, 7, 4096] {
             let mut world = world();
             let parts = read(&mut world, &all(), budget);
-            // A pair is about 120 bytes long: 10 of them are more than half of 2000.
+            // A pair takes about 120 bytes, so 10 pairs exceed half of the 2,000-byte target and the size
+            // stays.
             assert_eq!(sizes(&parts), vec![10; 20], "{budget}");
             let end = ChunkEnd { revision: Revision(201), more: false, count: 200 };
             let ends: Vec<_> = parts.iter().filter_map(|part| part.end).collect();
@@ -211,17 +229,17 @@ mod tests {
             let seqs: Vec<u64> = parts.iter().flat_map(|part| &part.kvs.seqs).map(|seq| seq.0).collect();
             assert_eq!(seqs, (1..=200).collect::<Vec<_>>());
             let keys_only = read(&mut world, &Range { keys_only: true, limit: 100, ..all() }, budget);
-            // These are 17 bytes long; but no part has more than LIST_MAX keys.
+            // Without values a pair takes 17 bytes, so the chunks grow, but only up to `LIST_MAX` keys.
             assert_eq!(sizes(&keys_only), [10, 20, 20, 20, 20, 10]);
         }
     }
 
     #[test]
-    fn a_limit_tells_what_it_left_out() {
+    fn last_chunk_reports_count_and_whether_the_limit_excluded_keys() {
         let mut world = world();
         let check = |world: &mut World, range: Range<'_>, expected: &[usize], more, count| {
             let parts = read(world, &range, 4096);
-            let end = parts.last().and_then(|part| part.end).expect("the last one has the end");
+            let end = parts.last().and_then(|part| part.end).expect("the last chunk has the summary");
             assert_eq!((sizes(&parts), end.more, end.count), (expected.to_vec(), more, count), "{range:?}");
         };
         let at = Range { revision: 201, ..all() };
@@ -234,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compaction_on_the_way_changes_nothing() {
+    fn compaction_during_the_stream_does_not_affect_it() {
         let mut world = world();
         let mut chunks = Chunks::new(&world.store.view(), &all(), 2000).unwrap().unwrap();
         let mut seen = 0;
@@ -252,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused() {
+    fn future_revision_is_rejected() {
         let world = world();
         let refused = Chunks::new(&world.store.view(), &Range { revision: 1000, ..all() }, 1).unwrap();
         assert_eq!(refused.err(), Some(ApiError::FutureRevision));

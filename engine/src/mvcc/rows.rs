@@ -1,11 +1,13 @@
-//! The rows that etcd would hold, in the order of its bucket `key`, which is the order of the history.
+//! Produces the rows that etcd's bbolt bucket `key` would contain, for HashKV and for snapshots in etcd's
+//! format.
 //!
-//! A store that was compacted at C and is looked at up to revision R holds every version after C, and of the versions up
-//! to C those that were the newest of their keys. What hashes and images count of these differs in small ways, which
-//! [`Purpose`] names; etcd's rules are in `server/storage/mvcc/hash.go` and `kvstore_compaction.go`.
+//! etcd keys that bucket by revision, so its order is the order of the history. Let C be the compaction
+//! revision and R the last revision of interest. The rows are all versions in (C, R], and those versions up
+//! to C that are still the newest of their key. The exact rule for the versions up to C depends on the
+//! [`RowPurpose`]. etcd's rules are in `server/storage/mvcc/hash.go` and `kvstore_compaction.go`.
 //!
-//! The walk goes on across writes, compactions and evictions, in slices. It needs nothing to stay but what is not dead
-//! at [`Rows::pin`].
+//! The scan is incremental, and is unaffected by concurrent writes, compactions and evictions. It requires
+//! only that the reclaim watermark stays at or below [`BucketScan::pin`].
 
 use crate::mvcc::history::record::Record;
 use crate::mvcc::live_set::Survivors;
@@ -16,28 +18,31 @@ use crate::mvcc::{Cold, wire};
 use crate::pager::page::ReadPages;
 use crate::types::{Revision, Seq};
 
-/// What the rows are for.
+/// Selects which of the versions up to the compaction revision C become rows. R is the last revision of the
+/// scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// What `HashKV` hashes: of the versions up to C, those that a compaction at R would keep; if it would keep none at
-    /// all, then all that the one at C kept.
+    /// The rows that `HashKV` hashes: the versions that a compaction at R would keep. If no key exists at R,
+    /// these are instead the versions that the compaction at C kept. Tombstones up to C are excluded.
     Hash,
-    /// What a compaction at R hashes while it runs, C being the compaction before: of the versions up to C, those it keeps.
+    /// The rows that a compaction at R hashes, where C is the previous compaction: the versions that the new
+    /// compaction keeps. Tombstones up to C are excluded.
     Compaction,
-    /// What the store holds: of the versions up to C, those that the compaction at C kept, and tombstones at C itself.
+    /// The rows of a snapshot: the versions that the compaction at C kept, including tombstones at exactly C.
     Image,
 }
 
-/// A row.
+/// One row of etcd's `key` bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct Row<'a> {
-    /// The key of the row.
+    /// The row key, which encodes the revision.
     pub key: RowKey,
-    /// A KeyValue; of a deleted key only its name.
+    /// The encoded `KeyValue`. For a tombstone it contains only the key.
     pub value: &'a [u8],
 }
 
-/// Main revision, `_`, sub revision, and `t` for a tombstone; numbers are big endian.
+/// A key in etcd's `key` bucket: the main revision (8 bytes), `_`, the sub revision (8 bytes), and `t` for a
+/// tombstone. Both numbers are big-endian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowKey {
     bytes: [u8; RowKey::LEN_MAX],
@@ -45,10 +50,10 @@ pub struct RowKey {
 }
 
 impl RowKey {
-    /// Bytes of the longest one.
+    /// Length of a tombstone's key, in bytes. Other keys are one byte shorter.
     pub const LEN_MAX: usize = 18;
 
-    /// The key of a version.
+    /// Encodes the row key of a version.
     pub fn new(main: Revision, sub: u32, tombstone: bool) -> RowKey {
         let mut bytes = [b't'; RowKey::LEN_MAX];
         bytes[..8].copy_from_slice(&main.0.to_be_bytes());
@@ -57,7 +62,8 @@ impl RowKey {
         RowKey { bytes, tombstone }
     }
 
-    /// Reads one: the revision, the place in its transaction, and whether it is a tombstone's. None if it is none.
+    /// Decodes a row key into its main revision, sub revision and tombstone flag. Returns `None` if the key
+    /// is malformed.
     pub fn parse(key: &[u8]) -> Option<(Revision, u32, bool)> {
         let (main, rest) = key.split_first_chunk::<8>()?;
         let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
@@ -84,58 +90,66 @@ impl<'a> Row<'a> {
         let tombstone = record.is_tombstone();
         let value = match tombstone {
             false => record.wire(),
-            // Behind the key stands the revision, which etcd's tombstones do not have.
+            // Our tombstones store the revision after the key. etcd's do not, so cut it off.
             true => &record.wire()[..wire::bytes_field_len(record.fields().key.len())],
         };
         Row { key: RowKey::new(record.main(), record.sub(), tombstone), value }
     }
 }
 
-/// The walk.
+/// An incremental scan over the rows of etcd's `key` bucket.
 #[derive(Debug)]
 pub struct Rows {
     purpose: Purpose,
-    /// C.
+    /// The compaction revision, C.
     compacted: Revision,
-    /// R.
+    /// The last revision to include, R.
     revision: Revision,
     bounds: Option<Bounds>,
-    /// The first record not passed.
+    /// The first record that has not been visited.
     next: Seq,
 }
 
-/// Where old versions end, where all do, and which of the old ones count.
+/// The positions of C and R in the history, and the versions up to C that become rows.
 #[derive(Debug)]
 struct Bounds {
-    /// The last version at C.
+    /// Revision C and its last record.
     low: At,
-    /// The last version at R.
+    /// The last record of revision R.
     last: Seq,
     survivors: Survivors,
 }
 
 impl Rows {
-    /// The rows of a store that was compacted at `compacted`, up to `revision`.
+    /// Starts a scan of the rows up to `revision` in a store that was compacted at `compacted`.
     pub fn new(purpose: Purpose, compacted: Revision, revision: Revision) -> Rows {
         Rows { purpose, compacted, revision, bounds: None, next: Seq(1) }
     }
 
-    /// Versions that are not dead at this revision are still needed.
+    /// Returns the revision that the reclaim watermark must not exceed while the scan runs.
     pub fn pin(&self) -> Revision {
         self.compacted
     }
 
-    /// Up to which revision the rows go.
+    /// Returns the last revision that the scan includes.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Begins with the first row again; which old versions count is known by now.
+    /// Restarts the scan at the first row. The set of old versions is kept, so the index is not scanned
+    /// again.
     pub fn rewind(&mut self) {
         self.next = Seq(1);
     }
 
-    /// Goes on: `each` gets every row, and answers whether to go on.
+    /// Calls `each` for the next rows in order, until it returns `false`, the budget is used up, or the rows
+    /// end.
+    ///
+    /// Returns [`Progress::Done`] only in the last case.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. The scan resumes where it stopped.
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -145,7 +159,7 @@ impl Rows {
         if self.bounds.is_none() {
             self.bounds = Some(self.find_bounds(view)?);
         }
-        let bounds = self.bounds.as_mut().expect("just found");
+        let bounds = self.bounds.as_mut().expect("the bounds were just set");
         if !bounds.find_survivors(self.purpose, view, budget)? {
             return Ok(Progress::More);
         }
@@ -180,6 +194,7 @@ impl Rows {
 }
 
 impl Bounds {
+    /// Continues building the live set. Returns `true` when it is complete.
     fn find_survivors<R: ReadPages>(
         &mut self,
         purpose: Purpose,
@@ -189,6 +204,8 @@ impl Bounds {
         if !self.survivors.advance(view, budget)? {
             return Ok(false);
         }
+        // If no key exists at R, etcd's set of rows to keep is empty, and it then hashes every row that is
+        // still stored. Those are the rows that the compaction at C kept.
         let none = purpose == Purpose::Hash && !self.survivors.any_live();
         if none && self.low.last > Seq(0) && self.survivors.at() != self.low {
             self.survivors = Survivors::new(self.low, self.low.last);
@@ -197,6 +214,7 @@ impl Bounds {
         Ok(true)
     }
 
+    /// Returns whether `record` is left out of the rows.
     fn passes_over(&self, purpose: Purpose, record: &Record<'_>) -> bool {
         if record.seq() > self.low.last {
             return false;
@@ -206,7 +224,7 @@ impl Bounds {
     }
 }
 
-// Which rows there are is tested with `hash`, against etcd's rules, and with `snapshot::image`.
+// The tests of `hash` check the rows against etcd's rules, and the snapshot tests cover `RowPurpose::Image`.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -221,19 +239,20 @@ mod tests {
                 passed.push((main.expect("eight bytes"), row.key.len()));
                 true
             };
-            rows.advance(&world.store.view(), &mut Budget(budget), each).expect("nothing is cold")
+            rows.advance(&world.store.view(), &mut Budget(budget), each).expect("all data is in memory")
         };
         while matches!(slice(rows), Progress::More) {}
         passed
     }
 
     #[test]
-    fn old_versions_count_by_purpose() {
+    fn purpose_selects_which_compacted_versions_become_rows() {
         let mut world = World::calm();
         let put = |world: &mut World, key: &[u8]| {
             world.run(&Write::Put(Put { key, ..Put::default() })).unwrap();
         };
-        // Revisions 2 to 5; 6 deletes b, 7 comes behind the compaction.
+        // Revisions 2 to 5 are puts. Revision 6 deletes b and is the compaction revision. Revision 7 puts c
+        // again.
         [b"a", b"b", b"c", b"a"].iter().for_each(|key| put(&mut world, *key));
         let keys = KeyRange::new(b"b", b"");
         world.run(&Write::DeleteRange(DeleteRange { keys, prev_kv: false })).unwrap();
@@ -255,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_rows() {
+    fn row_keys_round_trip_in_etcd_format() {
         let key = RowKey::new(Revision(0x0102), 3, false);
         assert_eq!(*key, *b"\0\0\0\0\0\0\x01\x02_\0\0\0\0\0\0\0\x03");
         assert_eq!(*RowKey::new(Revision(1), 0, true), *b"\0\0\0\0\0\0\0\x01_\0\0\0\0\0\0\0\0t");

@@ -1,5 +1,7 @@
-//! A scan of keys at one revision, in slices: it stops when its budget is used up or a record is cold, and goes on
-//! from the key after the last one it passed, however far the store has moved on meanwhile.
+//! An incremental scan of a key range at a fixed revision, and the [`Budget`] that bounds incremental work.
+//!
+//! A scan stops when its budget is used up or when it has a cache miss. It remembers only the last key that
+//! it visited, so it can resume on any later version of the store and still see the same revision.
 
 use crate::mvcc::Cold;
 use crate::mvcc::view::{At, Found, View};
@@ -7,7 +9,7 @@ use crate::pager::page::ReadPages;
 use crate::request::{Filter, KeyRange};
 use crate::types::Revision;
 
-/// A range that outlives the request it came with.
+/// An owned copy of a key range, because a scan outlives the buffer of its request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct OwnedKeys {
     key: Vec<u8>,
@@ -24,67 +26,76 @@ impl OwnedKeys {
     }
 }
 
-/// Keys a slice may still pass. One key costs 20-50 ns in memory, so a few thousand are about a tenth of a
-/// millisecond; counting instead of looking at a clock keeps every replay the same.
+/// The amount of work that a task may still do before it must yield, measured in keys scanned.
+///
+/// Scanning one key in memory takes 20 to 50 ns, so a few thousand keys take about 0.1 ms. Work is counted
+/// rather than timed so that simulator runs are deterministic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Budget(pub u32);
 
 impl Budget {
-    /// What one turn may spend on one request.
+    /// The budget of one request in one event-loop iteration.
     pub const SLICE: Budget = Budget(4096);
 
-    /// Spends one; false if nothing was left.
+    /// Spends one unit. Returns `false` if the budget was already used up.
     pub fn spend(&mut self) -> bool {
         let left = self.0 > 0;
         self.0 = self.0.saturating_sub(1);
         left
     }
 
-    /// Spends what `bytes` cost that are looked at one by one: a KiB as much as a key.
+    /// Charges for processing `bytes` bytes, at one unit per full KiB.
     pub fn charge(&mut self, bytes: usize) {
         self.pay(u32::try_from(bytes >> 10).unwrap_or(u32::MAX));
     }
 
-    /// Spends as much as `keys` cost, or what is left.
+    /// Spends `keys` units, or the rest of the budget if that is less.
     pub fn pay(&mut self, keys: u32) {
         self.0 = self.0.saturating_sub(keys);
     }
 }
 
-/// The scan.
+/// A resumable scan of the keys that exist in a range at one revision, in key order.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Walk {
     keys: OwnedKeys,
     at: At,
     filter: Filter,
-    /// The last key passed.
+    /// The last key visited. The scan resumes after it.
     after: Option<Vec<u8>>,
 }
 
 impl Walk {
-    /// A scan of `keys` at `at`, of the versions that `filter` keeps.
+    /// Creates a scan of `keys` as of `at`. [`KeyScan::advance`] reports for each version whether it passes
+    /// `filter`.
     pub fn new(keys: KeyRange<'_>, at: At, filter: Filter) -> Walk {
         Walk { keys: OwnedKeys::new(keys), at, filter, after: None }
     }
 
-    /// The same scan at its beginning.
+    /// Returns a copy of this scan that starts at the beginning of the range.
     pub fn rewound(&self) -> Walk {
         Walk { keys: self.keys.clone(), at: self.at, filter: self.filter, after: None }
     }
 
-    /// The revision that it sees.
+    /// Returns the revision that the scan reads.
     pub fn revision(&self) -> Revision {
         self.at.revision
     }
 
-    /// The keys that it passes.
+    /// Returns the range that the scan covers.
     pub fn keys(&self) -> KeyRange<'_> {
         self.keys.as_range()
     }
 
-    /// Goes on: `each` is told of every existing key, and whether the filter keeps it, and answers whether to go on; what
-    /// it does beside that it takes from the budget. A key it finds cold is passed again next time. Returns true when the
-    /// scan is over, because the keys ended or `each` had enough.
+    /// Calls `each` for the next existing keys.
+    ///
+    /// `each` receives the key's version, whether it passes the filter, and the budget, to which it should
+    /// charge any work of its own. It returns whether to continue. This method returns `true` if the range
+    /// has ended or `each` returned `false`, and `false` if the budget ran out.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] from the store or from `each`. The next call visits the same key again.
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -127,7 +138,8 @@ mod tests {
         world.run(&Write::Put(Put { key: key.as_bytes(), ..Put::default() })).unwrap();
     }
 
-    /// Keys passed in slices of `budget`, with a write before each.
+    /// Runs the scan in steps of `budget`, with a write before each step. Returns the visited versions and
+    /// the number of steps.
     fn pass(world: &mut World, walk: &mut Walk, budget: u32) -> (Vec<(i64, bool)>, usize) {
         let (mut passed, mut slices) = (Vec::new(), 0);
         loop {
@@ -145,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_goes_on_where_it_stopped_and_sees_one_revision() {
+    fn scan_resumes_where_it_stopped_and_sees_one_revision() {
         let mut world = World::calm();
         (0..10).for_each(|n| put(&mut world, &format!("k{n:02}")));
         let keys = KeyRange::new(b"k03", b"k08");
@@ -155,7 +167,7 @@ mod tests {
         let expected = vec![(5, false), (6, false), (7, true), (8, true), (9, true)];
         let begun = walk.clone();
         assert_eq!(pass(&mut world, &mut walk, 100), (expected.clone(), 1));
-        // What was written meanwhile is passed, and not shown.
+        // Keys that were written in the meantime use up budget but are not reported.
         let (passed, slices) = pass(&mut world, &mut walk.rewound(), 1);
         assert_eq!(passed, expected);
         assert!(slices >= 5, "{slices} slices");
@@ -169,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_found_cold_is_passed_again() {
+    fn key_is_visited_again_after_a_cache_miss() {
         let mut world = World::calm();
         (0..3).for_each(|n| put(&mut world, &format!("k{n}")));
         let view = world.store.view();
@@ -190,9 +202,10 @@ mod tests {
         assert_eq!(seen, [1, 2, 3]);
     }
 
-    /// Found by review: keys may be as long as values, and a slice of them took as long as a thousand short ones.
+    /// Keys can be as long as values. If their length were not charged, a step could take a thousand times as
+    /// long as usual.
     #[test]
-    fn long_keys_cost_more() {
+    fn long_keys_use_more_budget() {
         let mut world = World::calm();
         (0..10).for_each(|n| put(&mut world, &format!("k{n}{}", "-".repeat(10 << 10))));
         let view = world.store.view();
@@ -206,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_is_spent_to_the_last() {
+    fn budget_allows_exactly_its_number_of_units() {
         let mut budget = Budget(2);
         assert_eq!([(); 4].map(|()| budget.spend()), [true, true, false, false]);
     }

@@ -1,5 +1,7 @@
-//! Versions in the order that a range asks for. Each is put into its place when it is found: to sort a million of them in the
-//! end would take longer than others can wait. Where the range has a limit, no more than that are kept.
+//! Sorts the results of a range request incrementally.
+//!
+//! Each version is inserted into an ordered map when the scan finds it, because sorting a million versions at
+//! the end would block the thread for too long. If the request has a limit, only that many versions are kept.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -7,43 +9,46 @@ use std::collections::BTreeMap;
 use crate::mvcc::scan::Budget;
 use crate::types::Seq;
 
-/// What a version costs that is put into its place, in keys that are passed.
+/// The budget charged for inserting one version, in keys scanned.
 const COST: u32 = 8;
 
-/// What a version is sorted by.
+/// The value that a version is sorted by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SortKey {
-    /// One of its numbers, or that of its key.
+    /// The version, create revision or mod revision, or the position of the key in key order.
     Number(i64),
-    /// Its value.
+    /// The value stored under the key.
     Value(Vec<u8>),
 }
 
-/// The place of a version. Equal ones stay as they were found, which is in key order, whichever way the others go: so etcd
-/// leaves them in short lists.
+/// The position of a version in the output: its sort key, and then the order in which it was found.
+///
+/// Versions with equal sort keys therefore stay in ascending key order in both directions. etcd's sort does
+/// the same for short lists.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Ascending(SortKey, u64),
     Descending(Reverse<SortKey>, u64),
 }
 
-/// The versions found so far, with their lengths in the answer.
+/// The versions found so far in sorted order, each with its encoded length in the response.
 #[derive(Debug)]
 pub struct Sorted {
     descending: bool,
-    /// Versions kept at most.
+    /// Maximum number of versions to keep.
     limit: u64,
     versions: BTreeMap<Rank, (Seq, u64)>,
     found: u64,
 }
 
 impl Sorted {
-    /// None yet.
+    /// Creates an empty sorter that keeps the first `limit` versions of the sort order, or all of them.
     pub fn new(descending: bool, limit: Option<u64>) -> Sorted {
         Sorted { descending, limit: limit.unwrap_or(u64::MAX), versions: BTreeMap::new(), found: 0 }
     }
 
-    /// Puts the next version into its place.
+    /// Inserts the next version, and drops the last one in the order if the limit is exceeded. Versions must
+    /// be added in key order.
     pub fn add(&mut self, key: SortKey, seq: Seq, encoded_len: u64, budget: &mut Budget) {
         budget.pay(COST);
         let rank = match self.descending {
@@ -57,7 +62,9 @@ impl Sorted {
         }
     }
 
-    /// Tells `each` of the versions in order. False if the budget is used up first; then the next call goes on.
+    /// Removes the versions in order and calls `each` with the sequence number and encoded length of each.
+    ///
+    /// Returns `false` if the budget ran out first. The next call continues with the remaining versions.
     pub fn drain(&mut self, budget: &mut Budget, mut each: impl FnMut(Seq, u64)) -> bool {
         while let Some(first) = self.versions.first_entry() {
             if !budget.spend() {
@@ -74,7 +81,8 @@ impl Sorted {
 mod tests {
     use super::*;
 
-    /// What comes out for the numbers, a version each, and how many slices of three it takes.
+    /// Sorts one version per number. Returns their original positions in output order, and how many steps of
+    /// budget 3 it took.
     fn sort(descending: bool, limit: Option<u64>, numbers: &[i64]) -> (Vec<u64>, usize) {
         let mut sorted = Sorted::new(descending, limit);
         for (seq, number) in numbers.iter().enumerate() {
@@ -89,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_ones_stay_in_key_order_and_the_limit_keeps_the_first() {
+    fn ties_stay_in_key_order_and_the_limit_keeps_the_first_versions() {
         let numbers = [5, 3, 5, 1, 3, 9, 3];
         assert_eq!(sort(false, None, &numbers), (vec![3, 1, 4, 6, 0, 2, 5], 3));
         assert_eq!(sort(true, None, &numbers), (vec![5, 0, 2, 1, 4, 6, 3], 3));

@@ -1,8 +1,11 @@
-//! The store: the version being built and the one readers see.
+//! The writable store, which keeps the index and the history consistent with each other.
 //!
-//! One writer. Changes go to the version being built, one transaction after the other; [`Store::publish`] makes
-//! all of them visible at once. Every step either happens or finds something [`Cold`] and changes nothing that it would
-//! not change again, so that the caller may have it fetched and repeat the step.
+//! The store has a single writer, the replica thread, and two versions at any time. Transactions are applied
+//! one after another to the version *being built*. Readers see only the *published* version, until
+//! [`Store::publish`] makes all changes since then visible at once.
+//!
+//! A method that returns a [`CacheMiss`] has made no changes, or only idempotent ones. The caller loads the
+//! missing data and calls the method again with the same arguments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,44 +27,52 @@ use crate::response::Previous;
 use crate::seeded::{self, Bug};
 use crate::types::{LeaseId, Revision, Seq};
 
-/// Numbers that go with a version of the index.
+/// The current revision and the compaction revision of one version of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State {
-    /// Newest revision.
+    /// The newest revision.
     pub revision: Revision,
-    /// Revisions below this are gone; -1 before the first compaction.
+    /// The compaction revision. Older revisions cannot be read. It is -1 before the first compaction.
     pub compacted: Revision,
 }
 
 impl State {
-    /// Of a store that was never written.
+    /// The state of a store that has never been written.
     pub const INITIAL: State = State { revision: Revision::INITIAL, compacted: Revision::NEVER_COMPACTED };
 }
 
-/// Keys, versions, alarms and leases.
+/// The replicated state of a member: keys and their versions, leases, alarms, cluster members, users and
+/// roles.
+///
+/// `W` provides the index pages.
 #[derive(Debug)]
 pub struct Store<W> {
     index: Index<W>,
     history: History,
     building: State,
-    /// Changes of the open transaction.
+    /// Number of changes in the open transaction, which is also the sub revision of the next change.
     subs: u32,
-    /// Finished history chunks whose rows are not in the index yet.
+    /// First sequence numbers of the finished history chunks whose rows are not in the index yet.
     rows: Vec<Seq>,
     reclaim: Reclaim,
-    /// Compactions since [`Store::take_compactions`], each with the one before it.
+    /// The compactions since the last [`Store::take_compactions`], as (previous, new) compaction revisions.
     compactions: Vec<(Revision, Revision)>,
     alarms: BTreeSet<(u64, AlarmKind)>,
     roster: Roster,
     auth: Arc<Auth>,
     published_auth: Arc<Auth>,
     published: (Root, State),
-    /// Bytes of keys and values put since this was opened.
+    /// Total bytes of keys and values put since the store was opened.
     put_bytes: u64,
 }
 
 impl<W: WritePages> Store<W> {
-    /// A store that was opened at `state`, or is new.
+    /// Creates a store from the parts of one checkpoint, or from empty parts. `state` is the initial
+    /// published state.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the history does not end at `state.revision`.
     pub fn new(
         index: Index<W>,
         history: History,
@@ -69,7 +80,11 @@ impl<W: WritePages> Store<W> {
         alarms: BTreeSet<(u64, AlarmKind)>,
         reclaim: Reclaim,
     ) -> Store<W> {
-        assert_eq!(history.last_main(), state.revision, "history and index are of one checkpoint");
+        assert_eq!(
+            history.last_main(),
+            state.revision,
+            "the history and the index are from different checkpoints"
+        );
         let published = (index.root(), state);
         Store {
             index,
@@ -88,13 +103,13 @@ impl<W: WritePages> Store<W> {
         }
     }
 
-    /// What readers see.
+    /// Returns a view of the published version.
     pub fn view(&self) -> View<'_, W> {
         let (root, state) = self.published;
         self.view_of(root, state)
     }
 
-    /// What the open transaction sees: everything before it, and its own changes.
+    /// Returns a view of the version being built, including the changes of the open transaction.
     pub fn building(&self) -> View<'_, W> {
         self.view_of(self.index.root(), State { revision: self.seen_revision(), ..self.building })
     }
@@ -108,29 +123,34 @@ impl<W: WritePages> Store<W> {
         }
     }
 
-    /// Revision before the open transaction.
+    /// Returns the revision of the last completed transaction, which may not be published yet.
     pub fn revision(&self) -> Revision {
         self.building.revision
     }
 
-    /// Revision the open transaction's changes have, once there is one.
+    /// Returns the revision that the changes of the open transaction get.
     pub fn next_revision(&self) -> Revision {
         self.building.revision.next()
     }
 
-    /// Whether the open transaction changed anything.
+    /// Returns whether the open transaction has changed any key.
     pub fn is_changed(&self) -> bool {
         self.subs > 0
     }
 
-    /// Revision that an answer inside the open transaction shows.
+    /// Returns the revision that a response reports from inside the open transaction. It advances with the
+    /// first change.
     pub fn seen_revision(&self) -> Revision {
         if self.is_changed() { self.next_revision() } else { self.revision() }
     }
 
-    /// Writes a key. Returns the version it replaces, if the key existed.
+    /// Writes a key in the open transaction. Returns the version that it replaces, if the key existed.
     ///
-    /// With `ignore_value` or `ignore_lease` the key must exist, which the caller has checked.
+    /// If `ignore_value` or `ignore_lease` is set, the caller must have checked that the key exists.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page, or the old record for `ignore_value`, must be loaded first.
     pub fn put(&mut self, put: &Put<'_>) -> Result<Option<Previous>, Cold> {
         let newest = self.index.get(put.key)?;
         let alive = newest.filter(KeyEntry::is_live);
@@ -150,7 +170,8 @@ impl<W: WritePages> Store<W> {
         let counted = if seeded::is(Bug::KeepGeneration) { newest } else { alive };
         let (created, version) = counted.map_or((main, 1), |entry| (entry.created, entry.version + 1));
         let change = Change::Put { value, created, version, lease };
-        // Where reclaim has taken a tombstone out of the index there is none: a link, and nothing that answers show.
+        // If reclaim has removed the key's tombstone from the index, the record gets no `prev` pointer.
+        // Members may differ in this, but no response depends on it.
         let prev = newest.map(|entry| entry.seq);
         let new = NewRecord { main, sub: self.subs, prev, key: put.key, change };
         self.attach(put.key, alive.map_or(LeaseId::NONE, |entry| entry.lease), lease)?;
@@ -159,17 +180,26 @@ impl<W: WritePages> Store<W> {
         Ok(alive.map(|KeyEntry { seq, wire_len, .. }| Previous { seq, wire_len }))
     }
 
-    /// Deletes a key that exists; `entry` is its newest version.
+    /// Deletes an existing key in the open transaction. `entry` must be the key's current index entry.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `entry` is a tombstone.
     pub fn delete(&mut self, key: &[u8], entry: &KeyEntry) -> Result<(), Cold> {
-        assert!(entry.is_live(), "deleting a key that is deleted: {entry:?}");
+        assert!(entry.is_live(), "cannot delete a key that is already deleted: {entry:?}");
         let main = self.next_revision();
         let new = NewRecord { main, sub: self.subs, prev: Some(entry.seq), key, change: Change::Delete };
         self.attach(key, entry.lease, LeaseId::NONE)?;
         self.write(&new, entry.created, entry.version, LeaseId::NONE)
     }
 
-    /// Moves a key from one lease's list to another's. Doing it twice changes nothing, so it may go before what finds
-    /// something cold.
+    /// Detaches `key` from lease `from` and attaches it to lease `to`.
+    ///
+    /// This is idempotent, so it may run before a step that can have a cache miss.
     fn attach(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> Result<(), Cold> {
         if from == to {
             return Ok(());
@@ -184,7 +214,8 @@ impl<W: WritePages> Store<W> {
         Ok(())
     }
 
-    /// First the index, which may find a page cold and then changes nothing, then the history, which cannot.
+    /// Stores a new version. The index is updated first, because it can have a cache miss and then changes
+    /// nothing, whereas the history append cannot fail.
     fn write(
         &mut self,
         new: &NewRecord<'_>,
@@ -203,12 +234,12 @@ impl<W: WritePages> Store<W> {
         };
         self.index.put(new.key, &entry)?;
         let seq = self.history.append(new);
-        assert_eq!(seq, entry.seq, "the index names the record that was written");
+        assert_eq!(seq, entry.seq, "the index entry must point to the appended record");
         self.subs += 1;
         Ok(())
     }
 
-    /// Ends the open transaction: its changes become one revision, or none if there were none.
+    /// Ends the open transaction. If it changed anything, the store's revision increases by one.
     pub fn end_transaction(&mut self) {
         if self.is_changed() {
             self.history.end_transaction();
@@ -217,38 +248,47 @@ impl<W: WritePages> Store<W> {
         }
     }
 
-    /// Makes revisions below `revision` unreadable.
+    /// Sets the compaction revision, which makes older revisions unreadable. [`Store::reclaim`] frees their
+    /// space later.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `revision` is above the previous compaction revision and at most the current revision.
     pub fn compact(&mut self, revision: Revision) {
         let State { revision: current, compacted } = self.building;
         assert!(
             compacted < revision && revision <= current,
-            "compacting {revision} of {compacted}..={current}"
+            "cannot compact at revision {revision}: it must be above {compacted} and at most {current}"
         );
         self.building.compacted = revision;
         self.compactions.push((compacted, revision));
     }
 
-    /// Compactions since the last call, each behind the one before it.
+    /// Returns the compactions since the last call, in order, as (previous, new) compaction revisions.
     pub fn take_compactions(&mut self) -> Vec<(Revision, Revision)> {
         std::mem::take(&mut self.compactions)
     }
 
-    /// The compaction revision of the version being built.
+    /// Returns the compaction revision of the version being built.
     pub fn compacted(&self) -> Revision {
         self.building.compacted
     }
 
-    /// Alarms raised, ascending.
+    /// Iterates over the active alarms as (member ID, kind), in ascending order.
     pub fn alarms(&self) -> impl Iterator<Item = (u64, AlarmKind)> + '_ {
         self.alarms.iter().copied()
     }
 
-    /// Whether any member raised this alarm.
+    /// Returns whether any member has an active alarm of this kind.
     pub fn has_alarm(&self, kind: AlarmKind) -> bool {
         self.alarms.iter().any(|(_, raised)| *raised == kind)
     }
 
-    /// Raises or lowers an alarm. Returns whether it was raised before.
+    /// Activates or deactivates an alarm for a member. Returns whether the alarm was active before.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn set_alarm(&mut self, member: u64, kind: AlarmKind, raised: bool) -> Result<bool, Cold> {
         let row = alarm_row(member, kind);
         if raised {
@@ -262,7 +302,11 @@ impl<W: WritePages> Store<W> {
         }
     }
 
-    /// Adds a lease, or changes what is stored of it.
+    /// Adds or updates the stored record of a lease.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn put_lease(&mut self, id: LeaseId, lease: Lease) -> Result<(), Cold> {
         if !seeded::is(Bug::ForgetLease) {
             self.index.put_row(Table::Lease, &record::row(id), &lease.encode())?;
@@ -270,23 +314,31 @@ impl<W: WritePages> Store<W> {
         Ok(())
     }
 
-    /// Removes a lease to which no key is attached any more.
+    /// Removes a lease. The caller must have deleted its keys already.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn remove_lease(&mut self, id: LeaseId) -> Result<(), Cold> {
         self.index.remove_row(Table::Lease, &record::row(id))?;
         Ok(())
     }
 
-    /// The members of the cluster.
+    /// Returns the members of the cluster.
     pub fn roster(&self) -> &Roster {
         &self.roster
     }
 
-    /// The members as they were found when this was opened.
+    /// Sets the members that were read from the index at startup. This does not write to the index.
     pub fn set_roster(&mut self, roster: Roster) {
         self.roster = roster;
     }
 
-    /// Makes a change that [`Roster::check`] let pass.
+    /// Applies a membership change that [`ClusterMembers::check`] has accepted.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn change_members(&mut self, change: &MemberChange) -> Result<(), Cold> {
         let after = self.roster.after(change);
         for row in after.rows(&self.roster, change) {
@@ -296,23 +348,30 @@ impl<W: WritePages> Store<W> {
         Ok(())
     }
 
-    /// Users, roles and what they may do.
+    /// Returns the users, roles and permissions of the version being built.
     pub fn auth(&self) -> &Auth {
         &self.auth
     }
 
-    /// The same as readers see them: whoever has a new right has what was written before it, too.
+    /// Returns the users, roles and permissions of the published version.
+    ///
+    /// Reads are authorized against these, so a read that a new permission allows also sees every write that
+    /// preceded the grant.
     pub fn published_auth(&self) -> &Auth {
         &self.published_auth
     }
 
-    /// The same as they were found when this was opened.
+    /// Sets the users and roles that were read from the index at startup. This does not write to the index.
     pub fn set_auth(&mut self, auth: Auth) {
         self.auth = Arc::new(auth);
         self.published_auth = Arc::clone(&self.auth);
     }
 
-    /// Puts others in their place.
+    /// Replaces the users and roles with `after`, and writes the rows that differ to the index.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn change_auth(&mut self, after: Auth) -> Result<(), Cold> {
         let [before, rows] = [self.auth.rows(), after.rows()].map(BTreeMap::from_iter);
         for key in before.keys().filter(|key| !rows.contains_key(*key)) {
@@ -327,20 +386,33 @@ impl<W: WritePages> Store<W> {
         Ok(())
     }
 
-    /// Remembers who votes as raft sees it, as bytes.
+    /// Stores the encoded Raft configuration, which says which members vote.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn put_members(&mut self, members: &[u8]) -> Result<(), Cold> {
         self.index.put_row(Table::Misc, MEMBERS_ROW, members)?;
         Ok(())
     }
 
-    /// Makes the version being built visible; the caller publishes the same root in the page memory.
+    /// Makes the version being built visible to [`Store::view`], and returns its root and state.
     ///
-    /// Rows of history chunks that were finished meanwhile go in first.
+    /// The rows of newly finished history chunks are written to the index first. The caller must then publish
+    /// the returned root in the pager.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first. Nothing is published in that case.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the open transaction has changes.
     pub fn publish(&mut self) -> Result<(Root, State), Cold> {
-        assert!(!self.is_changed(), "publishing inside a transaction");
+        assert!(!self.is_changed(), "cannot publish inside a transaction");
         self.rows.extend(self.history.take_finished());
         while let Some(first) = self.rows.last() {
-            // Reclaim may have been faster.
+            // Reclaim may have removed or merged the chunk already.
             if let Some(info) = self.history.chunk(*first) {
                 self.index.put_row(Table::HistorySegment, &info.key(), &info.encode())?;
             }
@@ -351,81 +423,111 @@ impl<W: WritePages> Store<W> {
         Ok(self.published)
     }
 
-    /// Like [`Store::publish`], with everything that a checkpoint of this version must hold.
+    /// Writes reclaim's pending state to the index and then calls [`Store::publish`]. Only such a version may
+    /// be checkpointed.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the open transaction has changes.
     pub fn publish_for_checkpoint(&mut self) -> Result<(Root, State), Cold> {
         self.reclaim.save(&mut self.index, &self.history)?;
         self.publish()
     }
 
-    /// Goes on with reclaim, when nobody reads below `floor`; false if there is nothing left to do. Changes the version
-    /// being built. Between commands only.
+    /// Runs reclaim on the version being built until `budget` is used up. Returns `false` if it has nothing
+    /// to do for now.
+    ///
+    /// The caller guarantees that no reader needs a revision below `watermark`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. Reclaim resumes where it stopped.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the open transaction has changes, or if `watermark` is above the published compaction
+    /// revision.
     pub fn reclaim(&mut self, floor: Revision, spend: &mut Spend) -> Result<bool, Cold> {
-        assert!(!self.is_changed(), "reclaiming inside a transaction");
-        assert!(floor <= self.published.1.compacted, "floor {floor} above {:?}", self.published.1);
+        assert!(!self.is_changed(), "cannot reclaim inside a transaction");
+        assert!(
+            floor <= self.published.1.compacted,
+            "reclaim watermark {floor} exceeds the compaction revision of {:?}",
+            self.published.1
+        );
         self.reclaim.advance(&mut self.index, &mut self.history, floor, spend)
     }
 
-    /// Whether reclaim makes room file by file: there is hardly any to copy to.
+    /// Switches the mode for a nearly full disk on or off; see [`Reclaim::set_low_space`].
     pub fn reclaim_by_file(&mut self, by_file: bool) {
         self.reclaim.go_by_file(by_file);
     }
 
-    /// Whether somebody may still read a record at or above `floor`, whose last record is `floor_last`. The floor must be
-    /// pinned.
+    /// Returns whether a read at or above `watermark` can still need `record`.
+    ///
+    /// `watermark_last_seq` is the last record of that revision. The caller must have pinned the revision.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page or a newer record of the key must be loaded first.
     pub fn is_alive(&self, record: &Record<'_>, floor: Revision, floor_last: Seq) -> Result<bool, Cold> {
         reclaim::is_alive(&self.index, &self.history, record, floor, floor_last)
     }
 
-    /// How far reclaim is.
+    /// Returns the progress and statistics of reclaim.
     pub fn reclaimed(&self) -> &Reclaim {
         &self.reclaim
     }
 
-    /// Records that a scan for dead ones may still have to look at.
+    /// Returns an upper bound on the records that reclaim's current scan has yet to examine, or 0 if no scan
+    /// is in progress.
     pub fn records_to_scan(&self) -> u64 {
         self.reclaim.next().map_or(0, |next| self.history.next_seq().0.saturating_sub(next.0))
     }
 
-    /// Bytes of keys and values put since this was opened.
+    /// Returns the total bytes of keys and values put since the store was opened.
     pub fn put_bytes(&self) -> u64 {
         self.put_bytes
     }
 
-    /// Whether the version being built is the one readers see.
+    /// Returns whether the version being built has no unpublished changes.
     pub fn is_published(&self) -> bool {
         self.published == (self.index.root(), self.building)
     }
 
-    /// The version readers see.
+    /// Returns the index root and the state of the published version.
     pub fn published(&self) -> (Root, State) {
         self.published
     }
 
-    /// All versions.
+    /// Returns the history.
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// All versions, for flushing and fetching.
+    /// Returns the history mutably, to drive its disk operations.
     pub fn history_mut(&mut self) -> &mut History {
         &mut self.history
     }
 
-    /// The page memory.
+    /// Returns the provider of the index pages.
     pub fn pages(&self) -> &W {
         self.index.pages()
     }
 
-    /// The page memory, for publishing, checkpoints and loading.
+    /// Returns the provider of the index pages mutably, for publishing, checkpoints and page loads.
     pub fn pages_mut(&mut self) -> &mut W {
         self.index.pages_mut()
     }
 }
 
-/// Row key of raft's configuration, in the table of single values.
+/// The key under which [`Table::Misc`] stores the Raft configuration.
 pub const MEMBERS_ROW: &[u8] = b"members";
 
-/// Row key of an alarm: member id, big endian, and its kind.
+/// Encodes the row key of an alarm: the big-endian member ID followed by one byte for the kind.
 fn alarm_row(member: u64, kind: AlarmKind) -> [u8; 9] {
     let mut row = [0; 9];
     row[..8].copy_from_slice(&member.to_be_bytes());
@@ -433,7 +535,8 @@ fn alarm_row(member: u64, kind: AlarmKind) -> [u8; 9] {
     row
 }
 
-/// Reads a row key of the alarm table.
+/// Decodes a row key of the alarm table into the member ID and the kind. Returns `None` if the key is
+/// malformed.
 pub fn parse_alarm_row(row: &[u8]) -> Option<(u64, AlarmKind)> {
     let (member, kind) = row.split_first_chunk::<8>()?;
     let kind = match kind {
@@ -444,7 +547,7 @@ pub fn parse_alarm_row(row: &[u8]) -> Option<(u64, AlarmKind)> {
     Some((u64::from_be_bytes(*member), kind))
 }
 
-// What the store holds is tested with `apply`, against a model.
+// The tests in `apply` check the store's contents against a model.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -452,7 +555,7 @@ mod tests {
     use crate::types::Seq;
 
     #[test]
-    fn readers_see_the_last_publication() {
+    fn readers_see_only_published_changes() {
         let mut world = World::calm();
         let store = &mut world.store;
         let put = Put { key: b"a", value: b"1", ..Put::default() };
@@ -467,7 +570,7 @@ mod tests {
         assert_eq!((outside.revision, outside.get(b"a")), (Revision(1), Ok(None)));
         store.end_transaction();
         assert_eq!((store.revision(), store.view().revision), (Revision(2), Revision(1)));
-        // A transaction without changes makes no revision.
+        // A transaction without changes does not create a revision.
         store.end_transaction();
         store.compact(Revision(2));
         assert_eq!((store.compacted(), store.view().compacted), (Revision(2), Revision::NEVER_COMPACTED));
@@ -477,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn alarms_are_rows_of_the_index() {
+    fn alarms_are_stored_as_index_rows() {
         let mut world = World::calm();
         let store = &mut world.store;
         assert_eq!(store.set_alarm(u64::MAX, AlarmKind::Corrupt, true), Ok(false));

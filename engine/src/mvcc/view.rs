@@ -1,4 +1,5 @@
-//! One version of the store, for reading: which keys there are, at which revision, and where their records stand.
+//! Read access to one version of the store: finds the version that a key has at a revision, and the record
+//! that holds it.
 
 use crate::lease::record::{self, Lease};
 use crate::mvcc::Cold;
@@ -11,16 +12,19 @@ use crate::mvcc::wire;
 use crate::pager::page::ReadPages;
 use crate::types::{LeaseId, Revision, Seq};
 
-/// A version of the store. Cheap to make; borrowed, so never kept across a wait.
+/// One version of the store, for reading.
+///
+/// A view is cheap to create and to copy. It borrows the index pages, so it must not be held while waiting.
+/// An incremental task receives a new view for each step.
 #[derive(Debug)]
 pub struct View<'a, R> {
-    /// Newest versions.
+    /// The newest version of every key, and the metadata tables.
     pub index: IndexView<'a, R>,
-    /// All versions.
+    /// All versions that have not been reclaimed.
     pub history: &'a Records,
-    /// The newest revision in `index`.
+    /// The newest revision that this view contains.
     pub revision: Revision,
-    /// Revisions below this are gone.
+    /// The compaction revision. Requests for older revisions are rejected.
     pub compacted: Revision,
 }
 
@@ -32,31 +36,33 @@ impl<R> Clone for View<'_, R> {
 
 impl<R> Copy for View<'_, R> {}
 
-/// A point in time: a revision and the last record that belongs to it.
+/// A point in the history at which a read takes place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct At {
-    /// The revision.
+    /// The revision to read.
     pub revision: Revision,
-    /// Its last record.
+    /// The last record that the read sees. Inside an open transaction, more records may follow at the same
+    /// revision.
     pub last: Seq,
 }
 
-/// A version of a key that exists at some revision: all that an answer sorts and filters by, but the value.
+/// The metadata of one version of a key. It holds every number that a range filters or sorts by, but not the
+/// key or the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// Its record.
+    /// Sequence number of the version's history record.
     pub seq: Seq,
-    /// Length of its KeyValue.
+    /// Length of the encoded `KeyValue`, in bytes.
     pub wire_len: u32,
-    /// Length of its KeyValue without the value.
+    /// Length of the encoded `KeyValue` without its value, in bytes.
     pub bare_len: u32,
-    /// Revision that wrote it.
+    /// The mod revision, at which this version was written.
     pub modified: Revision,
-    /// Revision that created the key.
+    /// The create revision of the key.
     pub created: Revision,
-    /// Version within the generation.
+    /// The version number, which is 1 when the key is created.
     pub version: i64,
-    /// Lease it is attached to.
+    /// The attached lease, or [`LeaseId::NONE`].
     pub lease: LeaseId,
 }
 
@@ -78,7 +84,8 @@ impl Found {
         }
     }
 
-    /// Bytes of this version as an element of a `repeated KeyValue` field with a one-byte tag.
+    /// Returns the bytes that this version takes as an element of a `repeated KeyValue` field with a one-byte
+    /// tag.
     pub fn encoded_len(&self, keys_only: bool) -> u64 {
         let len = if keys_only { self.bare_len } else { self.wire_len };
         wire::message_field_len(len as usize) as u64
@@ -86,31 +93,56 @@ impl Found {
 }
 
 impl<R> View<'_, R> {
-    /// Its revisions.
+    /// Returns the view's current revision and compaction revision.
     pub fn state(&self) -> State {
         State { revision: self.revision, compacted: self.compacted }
     }
 }
 
 impl<'a, R: ReadPages> View<'a, R> {
-    /// The present.
+    /// Returns the read point of the view's newest revision.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a chunk's record table must be loaded first.
     pub fn now(&self) -> Result<At, Cold> {
         self.at(self.revision)
     }
 
-    /// A revision between the compaction and now.
+    /// Returns the read point of `revision`. The caller must have checked that the revision is not compacted,
+    /// or have pinned it.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a chunk's record table must be loaded first.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `revision` is newer than the view.
     pub fn at(&self, revision: Revision) -> Result<At, Cold> {
-        assert!(revision <= self.revision, "revision {revision} is beyond {}", self.revision);
+        assert!(
+            revision <= self.revision,
+            "revision {revision} is newer than the view's revision {}",
+            self.revision
+        );
         Ok(At { revision, last: self.history.last_seq_at(revision)? })
     }
 
-    /// The version of `key` that exists now.
+    /// Returns the current version of `key`, or `None` if the key does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn get(&self, key: &[u8]) -> Result<Option<Found>, Cold> {
         let entry = self.index.get(key)?.filter(KeyEntry::is_live);
         Ok(entry.map(|entry| Found::of_entry(key, &entry)))
     }
 
-    /// The version of `key` that exists at `at`.
+    /// Returns the version of `key` as of `at`, or `None` if the key did not exist then.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page or a record must be loaded first.
     pub fn get_at(&self, key: &[u8], at: At) -> Result<Option<Found>, Cold> {
         match self.index.get(key)? {
             Some(entry) => self.version_at(key, &entry, at),
@@ -118,15 +150,26 @@ impl<'a, R: ReadPages> View<'a, R> {
         }
     }
 
-    /// What is stored of a lease.
+    /// Returns the stored record of a lease, or `None` if the lease does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first, or if the lease's row is malformed.
     pub fn lease(&self, id: LeaseId) -> Result<Option<Lease>, Cold> {
         let row = self.index.row(Table::Lease, &record::row(id))?;
         let parsed = row.map(|value| record::parse_row(&record::row(id), &value).ok_or_else(|| damaged(id)));
         Ok(parsed.transpose()?.map(|(_, lease)| lease))
     }
 
-    /// Tells `each` of the keys attached to a lease, in order, from the one after `after` on, until it has had enough.
-    /// Returns true if there are no more.
+    /// Calls `each` for the keys attached to a lease, in order, until it returns `false`. Starts after the
+    /// key `after`, if given.
+    ///
+    /// Returns `true` if all keys were visited.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first. `each` may have been called for some
+    /// keys by then.
     pub fn lease_keys(
         &self,
         id: LeaseId,
@@ -146,9 +189,19 @@ impl<'a, R: ReadPages> View<'a, R> {
         Ok(true)
     }
 
-    /// The version of a key that exists at `at`, given its newest one.
+    /// Returns the version of `key` as of `at`, or `None` if the key did not exist then. `newest` is the
+    /// key's index entry.
     ///
-    /// Records tell, not revisions: `at` may lie inside an open transaction, which goes on under the same revision.
+    /// The search compares sequence numbers rather than revisions, because `at` may lie inside a transaction
+    /// that makes further changes at the same revision.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a record must be loaded first.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the chain that starts at `newest` leads to a record of another key.
     pub fn version_at(&self, key: &[u8], newest: &KeyEntry, at: At) -> Result<Option<Found>, Cold> {
         if newest.seq <= at.last {
             return Ok(newest.is_live().then(|| Found::of_entry(key, newest)));
@@ -173,5 +226,5 @@ impl<'a, R: ReadPages> View<'a, R> {
 }
 
 fn damaged(id: LeaseId) -> Cold {
-    Cold::Damaged(format!("the index holds a row of lease {} that this version cannot read", id.0))
+    Cold::Damaged(format!("the index row of lease {} is corrupt or was written by a newer version", id.0))
 }

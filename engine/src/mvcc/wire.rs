@@ -1,14 +1,15 @@
-//! The one protobuf message the store itself writes: mvccpb.KeyValue, in canonical form.
+//! Encodes and decodes `mvccpb.KeyValue`, the only protobuf message that the store writes itself.
 //!
-//! Everything else about protobuf lives in `net`. This message is here because etcd hashes and exports its stored
-//! bytes, so its encoding is part of the data format: fields ascending, zeros omitted, minimal varints.
+//! All other protobuf handling is in the `net` crate. This message is here because etcd hashes and exports
+//! the stored bytes, which makes the encoding part of the data format. The encoding must be canonical: fields
+//! in ascending order, zero and empty fields omitted, and varints in their shortest form.
 
-/// Bytes of `value` as a varint.
+/// Returns the length of `value` as a varint, from 1 to 10 bytes.
 pub fn varint_len(value: u64) -> usize {
     (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
 }
 
-/// Appends `value` as a varint.
+/// Appends `value` to `out` as a varint.
 pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
@@ -17,12 +18,13 @@ pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// Bytes of an integer field with a one-byte tag; none for 0.
+/// Returns the encoded length of an integer field with a one-byte tag. A value of 0 is omitted and has length
+/// 0.
 pub fn int_field_len(value: i64) -> usize {
     if value == 0 { 0 } else { 1 + varint_len(value as u64) }
 }
 
-/// Appends an integer field; nothing for 0.
+/// Appends an integer field, unless `value` is 0. `field` must be between 1 and 15.
 pub fn put_int_field(out: &mut Vec<u8>, field: u8, value: i64) {
     if value != 0 {
         out.push(field << 3);
@@ -30,17 +32,19 @@ pub fn put_int_field(out: &mut Vec<u8>, field: u8, value: i64) {
     }
 }
 
-/// Bytes of a bytes field of `len` bytes with a one-byte tag; none for an empty one.
+/// Returns the encoded length of a bytes field with `len` bytes and a one-byte tag. An empty field is omitted
+/// and has length 0.
 pub fn bytes_field_len(len: usize) -> usize {
     if len == 0 { 0 } else { message_field_len(len) }
 }
 
-/// Bytes of a message field of `len` bytes with a one-byte tag, which is there even when it is empty.
+/// Returns the encoded length of a message field with `len` bytes and a one-byte tag. An empty message is
+/// still encoded.
 pub fn message_field_len(len: usize) -> usize {
     1 + varint_len(len as u64) + len
 }
 
-/// Appends a bytes field; nothing for an empty one.
+/// Appends a bytes field, unless `bytes` is empty. `field` must be between 1 and 15.
 pub fn put_bytes_field(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
         out.push(field << 3 | 2);
@@ -49,30 +53,31 @@ pub fn put_bytes_field(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     }
 }
 
-/// Length of a KeyValue without its value, given the length with it.
+/// Returns the length that a `KeyValue` of `wire_len` bytes has without its value of `value_len` bytes.
 pub fn wire_len_without_value(wire_len: usize, value_len: usize) -> usize {
     wire_len - bytes_field_len(value_len)
 }
 
-/// The fields of an mvccpb.KeyValue.
+/// A decoded `mvccpb.KeyValue` that borrows its key and value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyValue<'a> {
-    /// Field 1.
+    /// The key (field 1).
     pub key: &'a [u8],
-    /// Field 2.
+    /// The revision at which the key was created (field 2).
     pub create_revision: i64,
-    /// Field 3.
+    /// The revision at which this version was written (field 3).
     pub mod_revision: i64,
-    /// Field 4.
+    /// The version number, which is 1 when the key is created and 0 in a tombstone (field 4).
     pub version: i64,
-    /// Field 5.
+    /// The value (field 5).
     pub value: &'a [u8],
-    /// Field 6.
+    /// The ID of the attached lease, or 0 (field 6).
     pub lease: i64,
 }
 
 impl<'a> KeyValue<'a> {
-    /// Reads the canonical form; `None` for anything that this module would not have written.
+    /// Decodes a canonically encoded message. Returns `None` for any other input, even if it is valid
+    /// protobuf.
     pub fn parse(mut bytes: &'a [u8]) -> Option<KeyValue<'a>> {
         let mut kv = KeyValue::default();
         let mut last = 0;
@@ -104,18 +109,23 @@ impl<'a> KeyValue<'a> {
     }
 }
 
-/// The key of an encoded KeyValue: its first field, since no key is empty.
+/// Returns the key of an encoded `KeyValue` without decoding the rest. Keys are never empty, so the key is
+/// always the first field.
 pub fn key_of(bytes: &[u8]) -> Option<&[u8]> {
     let (len, rest) = read_varint(bytes.strip_prefix(&[1 << 3 | 2])?)?;
     rest.get(..usize::try_from(len).ok()?)
 }
 
+/// Stores a decoded integer in `field` and returns `rest`. Returns `None` for 0, which the canonical form
+/// omits.
 fn store<'a>(field: &mut i64, number: u64, rest: &'a [u8]) -> Option<&'a [u8]> {
     *field = number as i64;
     (number != 0).then_some(rest)
 }
 
-/// Reads a varint off the front of `bytes`; none if there is none in its shortest form.
+/// Decodes the varint at the start of `bytes`, and returns it with the remaining bytes.
+///
+/// Returns `None` if the varint is truncated, exceeds 64 bits, or is not in its shortest form.
 pub fn read_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0u64;
     for (i, &byte) in bytes.iter().enumerate().take(10) {
@@ -124,7 +134,7 @@ pub fn read_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
         }
         value |= u64::from(byte & 0x7f) << (7 * i);
         if byte < 0x80 {
-            // A canonical varint has no trailing zero group.
+            // In the shortest form, only a one-byte varint can end with a zero byte.
             return (byte != 0 || i == 0).then_some((value, &bytes[i + 1..]));
         }
     }
@@ -136,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn varints_are_as_long_as_they_say() {
+    fn varints_round_trip_with_the_predicted_length() {
         for value in [0, 1, 127, 128, 300, 16383, 16384, u64::from(u32::MAX), 1 << 62, u64::MAX] {
             let mut out = Vec::new();
             put_varint(&mut out, value);
@@ -146,13 +156,13 @@ mod tests {
     }
 
     #[test]
-    fn only_the_canonical_form_is_read() {
+    fn non_canonical_encodings_are_rejected() {
         let check = |bytes: &[u8]| assert_eq!(KeyValue::parse(bytes), None, "{bytes:?}");
-        check(&[0x0a, 0]); // an empty key is left out, never written
-        check(&[0x10, 0]); // so is a zero
+        check(&[0x0a, 0]); // an empty key must be omitted
+        check(&[0x10, 0]); // a zero must be omitted
         check(&[0x18, 1, 0x10, 1]); // out of order
         check(&[0x10, 0x80, 0x00]); // padded varint
-        check(&[0x0a, 5, b'a']); // cut short
+        check(&[0x0a, 5, b'a']); // truncated
         check(&[0x3a, 1, b'a']); // unknown field
         assert_eq!(KeyValue::parse(&[]), Some(KeyValue::default()));
     }

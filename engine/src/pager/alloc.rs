@@ -1,19 +1,24 @@
-//! Which slot of the file is whose, and when a slot may be used again.
+//! Allocates the slots of the index file and decides when a slot may be reused.
 //!
 //! ```text
 //!            allocate                publish                 retire, publish
 //!   free ─────────────► private ─────────────────► live ───────────────────────┐
 //!    ▲  ▲   retire         │                                                   ▼
-//!    │  └──────────────────┘                     no checkpoint reaches it   some checkpoint k reaches it
-//!    │                                                     │                   │  held until k+2 is durable:
-//!    │                  every epoch passed                 ▼                   │  then the file's two metas are
+//!    │  └──────────────────┘                          in no checkpoint      last in checkpoint k
+//!    │                                                     │                   │  held until k+2 is durable
+//!    │                  no reader is left                  ▼                   │  and the two meta pages are
 //!    └───────────────────────────────────────────────── limbo ◄────────────────┘  k+1 and k+2
 //! ```
 //!
-//! A page was born in version `b` and last reached by version `v`; a checkpoint of version `c` reaches it exactly if
-//! `b <= c <= v`. Every checkpoint begun so far has `c <= v` and every later one `c > v`, so a retired page is held
-//! exactly if the newest checkpoint begun is not older than `b`, and that one is the last to let it go. A page born
-//! and retired between two checkpoints never waits for the disk, however long a checkpoint takes.
+//! A page is *private* while it belongs only to the unpublished batch, and *live* while it is part of the
+//! newest published version. Suppose that a page was created in version `b` (its *birth*) and that `v` is the
+//! last version that refers to it. A checkpoint of version `c` contains the page exactly if `b <= c <= v`.
+//! When the page is retired, every checkpoint started so far has `c <= v`, and every later one will have
+//! `c > v`.
+//!
+//! The slot must therefore be *held* exactly if the newest checkpoint started so far has `c >= b`, and that
+//! checkpoint is the last to contain the page. A page that is created and retired between two checkpoints
+//! never waits for the disk, no matter how long a checkpoint takes.
 
 use std::collections::VecDeque;
 
@@ -22,64 +27,67 @@ use super::layout::FIRST_PAGE;
 use super::page::PageNo;
 use crate::seeded::{self, Bug};
 
-/// The slots of the file.
+/// The allocation state of every slot in the index file.
 #[derive(Debug)]
 pub(super) struct Slots {
     page_count_max: u32,
-    /// Not free: private, live, held, in limbo, or a bitmap page of a checkpoint.
+    /// The slots that are not free: private, live, held, in limbo, or a bitmap page of a checkpoint.
     used: Bitmap,
-    /// Words of `used` without a free slot, so that a search skips 4096 slots at a step.
+    /// One bit per word of `used`, set if that word has no free slot. It lets a search skip 4096 slots at a
+    /// time.
     full: Bitmap,
-    /// Part of the newest published version.
+    /// The pages of the newest published version.
     live: Bitmap,
-    /// Live and in no checkpoint yet.
+    /// The live pages that are not in any checkpoint yet.
     dirty: Bitmap,
-    /// Born in the batch that is being built.
+    /// The pages allocated in the current batch and not discarded.
     private: Bitmap,
-    /// Every slot that ever was private in this batch; `private` tells which still are.
+    /// Every slot allocated in the current batch, including those that were discarded again.
     born: Vec<PageNo>,
-    /// Live slots the version being built does not reach, with their birth.
+    /// The live pages retired in the current batch, each with the version that created it.
     retired: Vec<(PageNo, u64)>,
-    /// `retired` as a set, to catch a page retired twice.
+    /// The pages of `retired` as a set, used to detect a page that is retired twice.
     retiring: Bitmap,
-    /// Slots in use lie below this one.
+    /// All slots in use have numbers below this one.
     page_count: u32,
-    /// Where the next search for a free slot starts.
+    /// The slot at which the next search for a free slot starts.
     cursor: u32,
+    /// The held slots, grouped by the last checkpoint that contains them, oldest first.
     held: VecDeque<Held>,
 }
 
-/// Slots whose last durable holder is one checkpoint.
+/// Slots that cannot be reused until checkpoint `generation`, the last to contain them, is overwritten.
 #[derive(Debug)]
 struct Held {
     generation: u64,
     pages: Vec<PageNo>,
 }
 
-/// The pages a publication took out of the tree.
+/// The pages that a newly published version removed from the tree.
 #[derive(Debug, Default)]
 pub(super) struct Departed {
-    /// In no checkpoint: slot and memory are free once the epochs passed.
+    /// Pages that are in no checkpoint. Their slots and memory are free once no reader can be using them.
     pub young: Vec<PageNo>,
-    /// In a checkpoint: only the memory is.
+    /// Pages that are in a checkpoint. Only their memory is free once no reader can be using them.
     pub held: Vec<PageNo>,
 }
 
-/// What a new checkpoint has to write.
+/// The pages that a new checkpoint must write.
 #[derive(Debug)]
 pub(super) struct Census {
-    /// Tree pages that are in no checkpoint yet.
+    /// The tree pages that are not in any earlier checkpoint.
     pub dirty: Bitmap,
-    /// All slots in use by the checkpoint.
+    /// All slots that the checkpoint uses. This set is written to its bitmap pages.
     pub in_use: Bitmap,
-    /// Slots for its bitmap, in order.
+    /// The slots allocated for the bitmap pages, in order.
     pub bitmap_pages: Vec<PageNo>,
-    /// Slots in use lie below this one.
+    /// All slots in use have numbers below this one.
     pub page_count: u32,
 }
 
 impl Slots {
-    /// The slots as the newest checkpoint `generation` left them: `live` tree pages, and its own bitmap pages.
+    /// Restores the allocator from the newest checkpoint, `generation`, given its `live` tree pages. The
+    /// slots in `bitmap_pages` are held for as long as that checkpoint is on disk.
     pub fn new(
         page_count_max: u32,
         generation: u64,
@@ -107,7 +115,7 @@ impl Slots {
         slots
     }
 
-    /// Keeps slots that only the older of the two durable checkpoints reaches.
+    /// Holds the slots that only the older of the two durable checkpoints uses.
     pub fn hold_for_older(&mut self, generation: u64, pages: Vec<PageNo>) {
         assert!(self.held.front().is_some_and(|held| held.generation == generation + 1));
         for no in &pages {
@@ -116,7 +124,8 @@ impl Slots {
         self.held.push_front(Held { generation, pages });
     }
 
-    /// A free slot, now private. Panics at the limit: `Writer::room` tells in time.
+    /// Allocates a free slot as a private page. Panics if there is none, so callers must check
+    /// `Writer::available_pages` first.
     pub fn allocate(&mut self) -> PageNo {
         let no = self.take();
         self.private.set(no.0);
@@ -124,60 +133,62 @@ impl Slots {
         no
     }
 
-    /// Whether the page was born in the batch being built.
+    /// Returns whether the page was allocated in the current batch.
     pub fn is_private(&self, no: PageNo) -> bool {
         self.private.get(no.0)
     }
 
-    /// Whether the newest published version reaches the page.
+    /// Returns whether the page is part of the newest published version.
     pub fn is_live(&self, no: PageNo) -> bool {
         self.live.get(no.0)
     }
 
-    /// Whether the page is live and in a durable checkpoint, given that none is out.
+    /// Returns whether the page is live and in a durable checkpoint. The result is valid only while no
+    /// checkpoint is in progress.
     pub fn is_clean(&self, no: PageNo) -> bool {
         self.live.get(no.0) && !self.dirty.get(no.0)
     }
 
-    /// The live pages.
     pub fn live(&self) -> &Bitmap {
         &self.live
     }
 
-    /// Live pages in no checkpoint yet.
+    /// Returns the number of live pages that are not in any checkpoint yet.
     pub fn dirty_count(&self) -> u32 {
         self.dirty.count()
     }
 
-    /// Slots that can still be allocated.
+    /// Returns the number of slots that can still be allocated.
     pub fn room(&self) -> u32 {
         self.page_count_max - self.used.count()
     }
 
-    /// Slots in use lie below this one.
+    /// Returns a bound such that all slots in use have lower numbers.
     pub fn page_count(&self) -> u32 {
         self.page_count
     }
 
-    /// Slots held for a durable checkpoint.
+    /// Returns the number of slots that are in use only because a checkpoint contains them.
     pub fn held_count(&self) -> usize {
         self.held.iter().map(|held| held.pages.len()).sum()
     }
 
-    /// Takes a private page back at once.
+    /// Frees the slot of a private page immediately.
     pub fn discard(&mut self, no: PageNo) {
         assert!(self.private.clear(no.0), "{no:?} is not private");
         self.free(no);
     }
 
-    /// The version being built does not reach the live page; the published one still does.
+    /// Records that the current batch removes a live page, which was created in version `birth`. The page
+    /// stays live until the batch is published.
     pub fn retire(&mut self, no: PageNo, birth: u64) {
-        assert!(self.live.get(no.0), "{no:?} is retired but not part of the tree");
+        assert!(self.live.get(no.0), "{no:?} was retired but is not part of the tree");
         assert!(self.retiring.set(no.0), "{no:?} is retired twice");
         self.retired.push((no, birth));
     }
 
-    /// The batch became the newest version. `checkpointed` is the version of the newest checkpoint begun.
+    /// Makes the current batch the newest version and returns the pages that it retired. `checkpointed` is
+    /// the version of the most recently started checkpoint.
     pub fn publish(&mut self, checkpointed: u64) -> Departed {
         let mut departed = Departed::default();
         for (no, birth) in std::mem::take(&mut self.retired) {
@@ -189,7 +200,7 @@ impl Slots {
         let newest = self.held.back_mut().expect("the newest checkpoint always has an entry");
         newest.pages.extend_from_slice(&departed.held);
         for no in std::mem::take(&mut self.born) {
-            // A slot given back and allocated again in one batch is listed twice.
+            // A slot that was discarded and allocated again in the same batch is listed twice.
             if self.private.clear(no.0) {
                 self.live.set(no.0);
                 self.dirty.set(no.0);
@@ -198,10 +209,11 @@ impl Slots {
         departed
     }
 
-    /// Draws up what checkpoint `generation` of the newest published version has to write.
+    /// Starts checkpoint `generation` of the newest published version. Allocates its bitmap pages and returns
+    /// everything that it must write.
     pub fn begin_checkpoint(&mut self, generation: u64, slots_per_bitmap_page: u32) -> Census {
         let mut bitmap_pages = Vec::new();
-        // The bitmap covers its own pages, which may be the last ones of the file.
+        // The bitmap must also cover its own pages, and allocating one may extend the file.
         while bitmap_pages.len() < self.page_count.div_ceil(slots_per_bitmap_page) as usize {
             bitmap_pages.push(self.take());
         }
@@ -214,24 +226,25 @@ impl Slots {
         Census { dirty, in_use, bitmap_pages, page_count: self.page_count }
     }
 
-    /// Checkpoint `generation` is durable. Returns the slots that no meta of the file reaches any more; they are free
-    /// once the epochs passed.
+    /// Records that checkpoint `generation` is durable. Returns the slots that neither checkpoint on disk
+    /// uses any longer. They may be freed once no reader can be using them.
     pub fn finish_checkpoint(&mut self, generation: u64) -> Vec<PageNo> {
         let mut released = Vec::new();
         let kept = if seeded::is(Bug::ReuseSlotEarly) { 1 } else { 2 };
         while self.held.front().is_some_and(|held| held.generation + kept <= generation) {
-            released.append(&mut self.held.pop_front().expect("just seen").pages);
+            released.append(&mut self.held.pop_front().expect("the front entry was just checked").pages);
         }
         released
     }
 
-    /// The slot is free: no version, epoch or durable meta reaches it.
+    /// Frees a slot that no version, reader or durable checkpoint refers to.
     pub fn free(&mut self, no: PageNo) {
         debug_assert!(!self.live.get(no.0) && !self.private.get(no.0), "{no:?} is freed while in use");
         assert!(self.used.clear(no.0), "{no:?} is freed twice");
         self.full.clear(no.0 / 64);
     }
 
+    /// Marks a free slot as used and returns it. The file is extended only if it has no free slot.
     fn take(&mut self) -> PageNo {
         let end = self.page_count;
         let free = self.next_free(self.cursor, end).or_else(|| self.next_free(FIRST_PAGE, self.cursor));
@@ -243,7 +256,7 @@ impl Slots {
         PageNo(slot)
     }
 
-    /// The least free slot that is at least `from` and below `end`.
+    /// Returns the lowest free slot in `from..end`.
     fn next_free(&self, mut from: u32, end: u32) -> Option<u32> {
         while from < end {
             let word = self.full.next_absent(from / 64, end.div_ceil(64))?;
@@ -257,7 +270,7 @@ impl Slots {
     }
 
     fn mark_used(&mut self, slot: u32) {
-        assert!(self.used.set(slot), "slot {slot} is given out twice");
+        assert!(self.used.set(slot), "slot {slot} is allocated twice");
         if self.used.word(slot as usize / 64) == u64::MAX {
             self.full.set(slot / 64);
         }
@@ -273,18 +286,18 @@ mod tests {
     }
 
     #[test]
-    fn slots_come_in_order_and_private_ones_come_back_at_once() {
+    fn slots_are_allocated_in_order_and_discarded_slots_are_reused_immediately() {
         let mut slots = fresh();
         assert_eq!((slots.allocate(), slots.allocate(), slots.allocate()), (PageNo(2), PageNo(3), PageNo(4)));
         slots.discard(PageNo(3));
-        assert_eq!(slots.allocate(), PageNo(3), "the only free slot below the end");
+        assert_eq!(slots.allocate(), PageNo(3), "slot 3 is the only free slot within the file");
         assert_eq!(slots.allocate(), PageNo(5));
         slots.publish(0);
         assert_eq!(slots.live().iter().collect::<Vec<_>>(), [2, 3, 4, 5]);
     }
 
     #[test]
-    fn every_free_slot_is_found_before_the_file_grows() {
+    fn all_free_slots_are_reused_before_the_file_grows() {
         let mut slots = Slots::new(1000, 0, Bitmap::default(), Vec::new(), FIRST_PAGE);
         let all: Vec<PageNo> = (0..500).map(|_| slots.allocate()).collect();
         let mut freed: Vec<PageNo> = all.into_iter().filter(|no| no.0 % 67 < 3 || no.0 / 64 == 3).collect();
@@ -297,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_no_checkpoint_reaches_waits_for_none() {
+    fn page_in_no_checkpoint_is_not_held() {
         let mut slots = fresh();
         let page = slots.allocate();
         slots.publish(0);
@@ -309,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpointed_page_is_held_until_the_second_checkpoint_after_its_last() {
+    fn checkpointed_page_is_held_until_two_later_checkpoints_are_durable() {
         let mut slots = fresh();
         let page = slots.allocate();
         slots.publish(0);
@@ -327,20 +340,21 @@ mod tests {
     }
 
     #[test]
-    fn the_bitmap_covers_its_own_pages() {
+    fn checkpoint_bitmap_covers_its_own_pages() {
         let mut slots = Slots::new(64, 0, Bitmap::default(), Vec::new(), FIRST_PAGE);
         for _ in 0..6 {
             slots.allocate();
         }
         slots.publish(0);
-        // Eight slots a page and eight in use: the first bitmap page makes a second one necessary.
+        // Each bitmap page covers eight slots and eight are in use, so allocating the first bitmap page makes
+        // a second one necessary.
         let census = slots.begin_checkpoint(1, 8);
         assert_eq!((census.bitmap_pages.len(), census.page_count), (2, 10));
     }
 
     #[test]
     #[should_panic(expected = "retired twice")]
-    fn retiring_twice_is_our_mistake() {
+    fn retiring_a_page_twice_panics() {
         let mut slots = fresh();
         let page = slots.allocate();
         slots.publish(0);

@@ -1,37 +1,41 @@
-//! Frames: anonymous memory for pages that are not (yet) in the file's mapping, handed out one by one and recycled.
-//! Chunks of them that a busy time left over go back to the system.
+//! Allocates and recycles frames, the anonymous memory that holds pages that are not in the file mapping.
 //!
-//! A first touch of a fresh 2 MiB stretch can cost 4-8 ms in a virtual machine, so a background thread opens chunks
-//! ahead ([`Prefault`]): at least [`AHEAD_MIN`] frames, and under load as many as one checkpoint's pages, because
-//! every page of a checkpoint is born in a frame before the previous checkpoint's frames come back. If the thread
-//! falls behind, a chunk is opened on the spot: slow, never wrong.
+//! Memory is obtained from the operating system in chunks of 2 MiB, and chunks left over after a burst of
+//! writes are returned to it.
+//!
+//! The first access to a new chunk can take 4 to 8 ms in a virtual machine, so a background thread faults
+//! chunks in before they are needed (see [`Prefault`]). At least [`FREE_FRAMES_MIN`] frames are kept ready.
+//! Under load, the target is the number of pages in a checkpoint, because the pages of the next checkpoint
+//! are created before the frames of the previous one are freed. If the background thread falls behind, the
+//! writer faults in a chunk itself, which is slow but correct.
 
 use std::sync::Arc;
 
 use super::range::CHUNK_UNITS;
 use super::space::{Frame, Space};
 
-/// Frames kept ready when nothing happens: 4 MiB.
+/// The number of frames kept ready when the store is idle (4 MiB).
 const AHEAD_MIN: u32 = 1024;
 
-/// Most frames kept ready: 512 MiB, the pages of a large checkpoint.
+/// The maximum number of frames to prefault in advance (512 MiB, the size of a large checkpoint).
 const AHEAD_MAX: u32 = 1 << 17;
 
 const _: () = assert!(AHEAD_MIN.is_multiple_of(CHUNK_UNITS) && AHEAD_MAX.is_multiple_of(CHUNK_UNITS));
 
-/// The frames nobody uses, and how far the range is open.
+/// The allocator for frames.
 #[derive(Debug)]
 pub(super) struct Frames {
     space: Arc<Space>,
-    /// Last in, first out: the newest is the warmest in the CPU's caches.
+    /// The free frames, used as a stack because the most recently freed one is likeliest to be in the CPU
+    /// cache.
     free: Vec<Frame>,
-    /// How many of them each chunk has.
+    /// The number of free frames in each chunk.
     free_by_chunk: Vec<u32>,
-    /// First frames of chunks that were given back.
+    /// The first frame of each chunk whose memory was returned to the operating system.
     closed: Vec<Frame>,
-    /// First frame that was never opened.
+    /// The first frame of the lowest chunk that has never been used.
     next_chunk: u32,
-    /// A chunk the background thread has.
+    /// Whether a [`Prefault`] job is in progress.
     opening: bool,
 }
 
@@ -47,16 +51,17 @@ impl Frames {
         }
     }
 
-    /// A frame for exclusive use, with arbitrary bytes in it. Panics at the limit: `Writer::room` tells in time.
+    /// Allocates a frame with arbitrary contents. Panics if there is none, so callers must check
+    /// `Writer::available_pages` first.
     pub fn take(&mut self) -> Frame {
         if self.free.is_empty() {
             let first = self.next_chunk().unwrap_or_else(|| {
                 panic!(
-                    "all {} frames are in use; admission let too much in",
+                    "all {} page frames are in use; admission control should have prevented this",
                     self.space.limits().frame_count_max
                 )
             });
-            self.space.open_chunk(first).expect("opening memory of our own reservation");
+            self.space.open_chunk(first).expect("cannot obtain memory for index pages");
             self.add_chunk(first);
         }
         let frame = self.free.pop().expect("a chunk was just added");
@@ -64,14 +69,15 @@ impl Frames {
         frame
     }
 
-    /// Takes a frame back; nobody reads it any more.
+    /// Frees a frame. No reader may still be using it.
     pub fn give_back(&mut self, frame: Frame) {
-        debug_assert!(frame.0 < self.next_chunk, "{frame:?} was never handed out");
+        debug_assert!(frame.0 < self.next_chunk, "{frame:?} was never allocated");
         self.free.push(frame);
         self.free_by_chunk[chunk_of(frame)] += 1;
     }
 
-    /// Gives a chunk back to the system, if twice as many frames stay ready as `dirty` pages ask for.
+    /// Returns one entirely free chunk to the operating system, if that leaves at least twice the prefault
+    /// target for `dirty` pages.
     pub fn shrink(&mut self, dirty: u32) {
         if self.free_count() < 2 * dirty.clamp(AHEAD_MIN, AHEAD_MAX) + CHUNK_UNITS {
             return;
@@ -80,27 +86,29 @@ impl Frames {
         let first = Frame(chunk as u32 * CHUNK_UNITS);
         self.free.retain(|frame| chunk_of(*frame) != chunk);
         self.free_by_chunk[chunk] = 0;
-        // SAFETY: all its frames were free, and none is handed out before it is opened again.
+        // SAFETY: All frames of the chunk were free, and none is allocated until the chunk is prefaulted
+        // again.
         unsafe { self.space.close_chunk(first) };
         self.closed.push(first);
     }
 
-    /// Frames that can still be handed out.
+    /// Returns the number of frames that can still be allocated.
     pub fn room(&self) -> u32 {
         self.free.len() as u32 + (self.space.limits().frame_count_max - self.open_count())
     }
 
-    /// Frames open, in use or not.
+    /// Returns the number of frames that are backed by memory, whether in use or free.
     pub fn open_count(&self) -> u32 {
         self.next_chunk - self.closed.len() as u32 * CHUNK_UNITS
     }
 
-    /// Frames open and free.
+    /// Returns the number of free frames that are backed by memory.
     pub fn free_count(&self) -> u32 {
         self.free.len() as u32
     }
 
-    /// Work for the background thread, if fewer frames are ready than `dirty` pages ask for.
+    /// Returns a job that prefaults one more chunk, if too few frames are ready for a checkpoint of `dirty`
+    /// pages.
     pub fn poll_prefault(&mut self, dirty: u32) -> Option<Prefault> {
         if self.opening || self.free.len() as u32 >= dirty.clamp(AHEAD_MIN, AHEAD_MAX) {
             return None;
@@ -110,9 +118,9 @@ impl Frames {
         Some(Prefault { space: Arc::clone(&self.space), first })
     }
 
-    /// The background thread is done.
+    /// Adds the frames of a completed [`Prefault`] job to the free list.
     pub fn on_prefaulted(&mut self, done: Prefaulted) {
-        assert!(self.opening, "a chunk arrived that nobody asked for");
+        assert!(self.opening, "a prefault completed, but none was in progress");
         self.opening = false;
         self.add_chunk(done.first);
     }
@@ -131,7 +139,7 @@ impl Frames {
     }
 
     fn add_chunk(&mut self, first: Frame) {
-        // Highest first: frames are then handed out in order of address.
+        // Push the highest frame first, so that frames are allocated in address order.
         self.free.extend((first.0..first.0 + CHUNK_UNITS).rev().map(Frame));
         self.free_by_chunk[chunk_of(first)] = CHUNK_UNITS;
     }
@@ -141,25 +149,28 @@ fn chunk_of(frame: Frame) -> usize {
     (frame.0 / CHUNK_UNITS) as usize
 }
 
-/// Opens a chunk of frames; run it on a background thread and hand the result to `Writer::on_prefaulted`.
-#[must_use = "the frames are lost until it ran"]
+/// A job that faults in one chunk of frames. Run it on a background thread and pass the result to
+/// [`Writer::on_prefaulted`](super::Writer::on_prefaulted).
+#[must_use = "the frames are unavailable until the job has run"]
 #[derive(Debug)]
 pub struct Prefault {
     space: Arc<Space>,
     first: Frame,
 }
 
-/// Frames ready for use.
-#[must_use = "the frames are lost until the writer has them"]
+/// The result of a [`Prefault`] job: a chunk of frames that is ready for use.
+#[must_use = "the frames are unavailable until this is passed to the writer"]
 #[derive(Debug)]
 pub struct Prefaulted {
     first: Frame,
 }
 
 impl Prefault {
-    /// Faults the memory in; takes milliseconds.
+    /// Faults in the chunk's memory, which can take several milliseconds.
     ///
-    /// Errors: the system has no memory left to give.
+    /// # Errors
+    ///
+    /// Returns an error if the operating system cannot provide the memory.
     pub fn run(self) -> std::io::Result<Prefaulted> {
         self.space.open_chunk(self.first)?;
         Ok(Prefaulted { first: self.first })

@@ -1,18 +1,21 @@
-//! Writing one version to the file: pages, then the meta page that makes it the newest.
+//! Writes one version of the tree to the index file: first its pages, then the meta page that refers to them.
 //!
 //! ```text
-//!  begin ─► pages in runs ─► sync ─► meta page ─► sync ─► durable ─► settle ─► finish
+//!  begin ─► pages in runs ─► sync ─► meta page ─► sync ─► durable ─► map_pages ─► finish
 //!           (several at once)        (slot g % 2)                    (mapped files only)
 //! ```
 //!
-//! 1. Slots written are free in both durable checkpoints, so a power cut during the pages harms neither.
-//! 2. The meta page is written only after the sync of everything it refers to, over the older of the two; torn, it
-//!    fails its checksum and the other one counts.
-//! 3. Only after the second sync does the writer learn of it, and only then lets go of what the older one held.
+//! Three rules make this safe against a power failure:
 //!
-//! A pure core: it emits operations and is told how they ended. It is `Send` and needs nothing of the writer until
-//! it is done, so the gathering (copy and checksum of each page) may run on a background thread; or the state core
-//! polls it, at the pace it likes. A failed write or sync is final: nothing is retried, the process ends.
+//! 1. Pages are written only to slots that neither durable checkpoint uses, so both stay intact.
+//! 2. The meta page is written only after everything it refers to has been synced, and it replaces the older
+//!    of the two meta pages. If it is torn, it fails its checksum and the other one is used.
+//! 3. The writer frees the slots of the replaced checkpoint only after the second sync.
+//!
+//! [`Checkpoint`] is a state machine that emits disk operations and receives their outcomes. It is `Send` and
+//! does not need the writer until it has finished. Copying and checksumming the pages can therefore run on a
+//! background thread, or the replica thread can poll it at a rate of its choosing. A failed write or sync is
+//! fatal and is not retried, except for a page write on a full disk.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,41 +27,42 @@ use super::MapError;
 use super::bitmap::Bitmap;
 use super::layout::{self, Meta};
 use super::page::{PAGE_SIZE, Page, PageNo};
-use super::range::Unpopulated;
+use super::range::PopulateError;
 use super::space::{Place, Space};
 use crate::disk::{Disk, Durability, FileName, Op, Outcome, Owner, Token};
 use crate::seeded::{self, Bug};
 
-/// Longest write, in pages: 256 KiB.
+/// The maximum number of consecutive pages in one write (256 KiB).
 const RUN_PAGES_MAX: u32 = 64;
 
-/// Writes outstanding at most.
+/// The maximum number of writes in flight.
 const WRITES_MAX: usize = 4;
 
-/// Pages made resident at a time when settling: 256 KiB.
+/// The number of pages that `map_pages` faults in at a time (256 KiB).
 const SETTLE_PAGES: u32 = 64;
 
-/// A checkpoint under way.
-#[must_use = "slots and memory are held until it is finished"]
+/// A checkpoint in progress, created by [`Writer::begin_checkpoint`](super::Writer::begin_checkpoint).
+#[must_use = "slots and memory are held until the checkpoint is finished"]
 #[derive(Debug)]
 pub struct Checkpoint {
     space: Arc<Space>,
     meta: Meta,
-    /// Pages not written yet, the bitmap's included.
+    /// The tree and bitmap pages whose writes have not been emitted yet.
     unwritten: Bitmap,
-    /// Where the last run began.
+    /// The first page of the most recent write.
     cursor: u32,
-    /// Tree pages written, for settling.
+    /// The tree pages that this checkpoint writes.
     dirty: Bitmap,
-    /// Slots in use by this version: the contents of the bitmap pages.
+    /// The slots that this checkpoint uses, which is the content of its bitmap pages.
     in_use: Bitmap,
     step: Step,
-    /// Outstanding operations, each with the pages it writes.
+    /// The operations in flight by token ID, each with the pages that it writes.
     in_flight: BTreeMap<u64, Range<u32>>,
     next_id: u64,
     failed: bool,
-    /// The disk had no room for a page; nothing is begun until [`Checkpoint::retry`].
+    /// Whether a page write found the disk full. No operation is emitted until [`Checkpoint::retry`].
     full: bool,
+    /// The pages that [`Checkpoint::map_pages`] has made resident in the mapping.
     settled: Bitmap,
 }
 
@@ -79,7 +83,7 @@ impl Checkpoint {
         }
         Checkpoint {
             space,
-            // Token numbers stay unique over all checkpoints of a run.
+            // This keeps token IDs unique across all checkpoints of a process run.
             next_id: meta.generation << 32,
             meta,
             unwritten,
@@ -94,28 +98,30 @@ impl Checkpoint {
         }
     }
 
-    /// Its number.
+    /// Returns the checkpoint's sequence number.
     pub fn generation(&self) -> u64 {
         self.meta.generation
     }
 
-    /// The version it writes.
+    /// Returns the number of the tree version that the checkpoint writes.
     pub fn version(&self) -> u64 {
         self.meta.version
     }
 
-    /// Pages still to be written: what pacing goes by.
+    /// Returns the number of pages that remain to be written. Callers use it for rate limiting.
     pub fn remaining(&self) -> u32 {
         self.unwritten.count()
     }
 
-    /// Whether it survives a power cut now.
+    /// Returns whether the checkpoint has been written completely and would survive a power failure.
     pub fn is_durable(&self) -> bool {
         self.step == Step::Durable
     }
 
-    /// The next operation. None while the outstanding ones must end first, and when there is nothing left to do.
-    /// The driver decides when to ask again: that is the pacing.
+    /// Returns the next disk operation.
+    ///
+    /// Returns `None` if operations in flight must complete first, if the disk is full, or if the checkpoint
+    /// is durable or has failed. The caller limits the write rate by choosing when to call this.
     pub fn poll(&mut self) -> Option<(Token, Op)> {
         if self.failed || self.full {
             return None;
@@ -141,22 +147,32 @@ impl Checkpoint {
         Some(self.emit(op, 0..0))
     }
 
-    /// Whether it waits, with nothing outstanding, for room on the disk.
+    /// Returns whether the checkpoint is waiting for free disk space and has no operation in flight.
     pub fn is_full(&self) -> bool {
         self.full && self.in_flight.is_empty()
     }
 
-    /// There may be room now.
+    /// Resumes the checkpoint after the disk was full.
     pub fn retry(&mut self) {
         self.full = false;
     }
 
-    /// Reports the end of an operation. After an error the checkpoint emits nothing more and can never be finished:
-    /// the caller logs it and ends the process. A disk without room for a page is no error: no sync has been asked
-    /// for, so the page is written again when there is room.
+    /// Handles the outcome of an operation returned by [`Checkpoint::poll`].
+    ///
+    /// A page write that finds the disk full is not an error. No sync has been requested at that stage, so
+    /// the pages are safely written again after [`Checkpoint::retry`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`PagerError::Disk`] for any other failure. The checkpoint can then never finish, and the
+    /// caller must log the error and exit.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `token` does not belong to an operation in flight.
     pub fn on_completed(&mut self, token: Token, outcome: Outcome) -> Result<(), MapError> {
         let pages = self.in_flight.remove(&token.id);
-        let pages = pages.unwrap_or_else(|| panic!("{token:?} is not outstanding"));
+        let pages = pages.unwrap_or_else(|| panic!("{token:?} is not in flight"));
         if let Err(error) = outcome {
             if error.is_full() && self.step == Step::Pages {
                 for no in pages {
@@ -177,21 +193,41 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Carries the whole checkpoint out on a disk that waits: for background threads, recovery and tests.
+    /// Writes the entire checkpoint using blocking I/O. This is for background threads, recovery and tests.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`PagerError::Disk`] if an operation fails.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the checkpoint stops before it is durable, which happens when a page write finds the disk
+    /// full. A caller that must survive this has to use [`Checkpoint::poll`] instead.
     pub fn run(&mut self, disk: &mut dyn Disk) -> Result<(), MapError> {
         while let Some((token, op)) = self.poll() {
             let outcome = disk.run(op);
             self.on_completed(token, outcome)?;
         }
-        assert!(self.is_durable(), "a checkpoint without outstanding work is durable");
+        assert!(self.is_durable(), "the checkpoint stopped before it was durable");
         Ok(())
     }
 
-    /// Makes the pages just written resident in the mapping, and checks them there, so that their frames can be
-    /// reused. Blocks: call it on a background thread once the checkpoint is durable, before the writer gets it back.
-    /// Does nothing without a mapping, and stops where memory may not be locked: those pages stay in their frames.
+    /// Makes the newly written pages resident in the mapping and verifies them, so that their frames can be
+    /// reused.
+    ///
+    /// This blocks, so call it on a background thread, after the checkpoint is durable and before it is
+    /// returned to the writer. It does nothing if the file is not mapped. It stops early if memory cannot be
+    /// locked, and the remaining pages then stay in their frames.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a page cannot be read or is corrupt.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the checkpoint is not durable.
     pub fn settle(&mut self) -> Result<(), MapError> {
-        assert!(self.is_durable(), "only durable pages may leave their frames");
+        assert!(self.is_durable(), "pages cannot be mapped before the checkpoint is durable");
         if !self.space.is_mapped() {
             return Ok(());
         }
@@ -199,14 +235,15 @@ impl Checkpoint {
         while let Some(first) = self.dirty.next_from(from) {
             let end = (first / SETTLE_PAGES + 1) * SETTLE_PAGES;
             let pages: Vec<u32> = self.dirty.iter_from(first).take_while(|no| *no < end).collect();
-            let last = *pages.last().expect("`first` is one of them");
+            let last = *pages.last().expect("the list contains `first`");
             match self.space.populate(PageNo(first), last - first + 1) {
                 Ok(()) => {}
-                Err(Unpopulated::Unlockable) => return Ok(()),
-                Err(Unpopulated::Read(error)) => return Err(MapError::unreadable(PageNo(first), &error)),
+                Err(PopulateError::CannotLock) => return Ok(()),
+                Err(PopulateError::Read(error)) => return Err(MapError::unreadable(PageNo(first), &error)),
             }
             for no in pages {
-                // SAFETY: just populated; the writer frees no slot of a checkpoint that is out, so nobody writes it.
+                // SAFETY: The page was just populated. The writer does not free the slots of a checkpoint in
+                // progress, so nothing writes to this slot.
                 layout::check_page(unsafe { self.space.mapped_page(PageNo(no)) }, PageNo(no))?;
                 self.settled.set(no);
             }
@@ -215,8 +252,11 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Slots of older versions need no memory. Where keys are written all over, they are twice as many as the tree's own.
-    /// For a store at rest: each stretch interrupts the other processors, and under load it would be back at once.
+    /// Releases the mapped memory of all slots that this checkpoint does not use.
+    ///
+    /// When writes are spread over the keyspace, the slots of older versions take twice as much memory as the
+    /// tree itself. Call this only when the store is idle. Releasing each range interrupts the other CPUs,
+    /// and under load the memory would be needed again immediately.
     pub fn vacate(&self) {
         if !self.space.is_mapped() {
             return;
@@ -228,14 +268,15 @@ impl Checkpoint {
         }
     }
 
-    /// The end: its number and the pages that are resident in the mapping.
+    /// Consumes the durable checkpoint, returning its generation and the pages that are resident in the
+    /// mapping.
     pub(super) fn into_durable(self, space: &Arc<Space>) -> (u64, Bitmap) {
-        assert!(Arc::ptr_eq(&self.space, space), "a checkpoint of another index");
+        assert!(Arc::ptr_eq(&self.space, space), "the checkpoint belongs to a different index");
         assert!(self.is_durable(), "checkpoint {} is not durable", self.meta.generation);
         (self.meta.generation, self.settled)
     }
 
-    /// The next run of neighbouring pages, in order of slot.
+    /// Builds the write for the next run of consecutive unwritten pages, in slot order.
     fn next_run(&mut self) -> Option<(Range<u32>, Op)> {
         let first = self.unwritten.next_from(self.cursor).or_else(|| self.unwritten.next_from(0))?;
         self.cursor = first;
@@ -250,18 +291,17 @@ impl Checkpoint {
         Some((first..end, write(PageNo(first), data.freeze())))
     }
 
-    /// The bytes of a page of this checkpoint, without its checksum.
+    /// Fills `copy` with a tree page or bitmap page of this checkpoint. The checksum is not set.
     fn copy(&self, no: PageNo, copy: &mut Page) {
         if !self.dirty.get(no.0) {
             let index = self.meta.bitmap_pages.iter().position(|bitmap| *bitmap == no);
-            let index =
-                index.unwrap_or_else(|| panic!("{no:?} is neither a dirty page nor one of the bitmap"));
+            let index = index.unwrap_or_else(|| panic!("{no:?} is neither a dirty page nor a bitmap page"));
             layout::fill_bitmap_page(copy, &self.in_use, index, no, self.meta.version);
             return;
         }
         debug_assert!(matches!(self.space.place(no), Place::Frame(_)), "dirty page {no:?} is not in a frame");
-        // SAFETY: the page is part of the published version this checkpoint was begun with; until the checkpoint is
-        // handed back the writer parks such pages instead of reusing them, and published pages never change.
+        // SAFETY: The page belongs to the published version that this checkpoint writes. Published pages
+        // never change, and the writer does not reuse their memory until the checkpoint is returned to it.
         let page = unsafe { self.space.page(no) };
         copy.copy_from_slice(page.unwrap_or_else(|| panic!("dirty page {no:?} is not in memory")));
     }

@@ -1,54 +1,62 @@
-//! Publication of tree versions, and the epochs that tell when an old version has no reader left.
+//! Publishes versions of the tree, and uses epochs to determine when an old version has no readers left.
 //!
-//! A version is a number, a root page and a few words of the store. The writer publishes it with one atomic store;
-//! a reader *pins* by noting in its own slot the version it saw, and then reads the newest one. What the next
-//! version no longer reaches is reused once every pinned slot stands beyond the last version that reached it.
+//! A [`Version`] consists of a number, a root page and a small tag supplied by the MVCC store. The writer
+//! publishes it with one atomic store. A reader *pins* it by recording the current version number in its own
+//! reader slot and then reading the newest version. A retired page is reused once every pinned slot holds a
+//! number higher than that of the last version containing the page.
 //!
-//! Why it holds (Fraser's epochs, with the version number as the epoch):
+//! This is Fraser's epoch-based reclamation, with the version number as the epoch. It is correct for the
+//! following reasons:
 //!
-//! 1. The reader stores `pinned = e`, where `e` was current a moment ago, then a sequentially consistent fence, then
-//!    reads `current` again and uses what it finds, `e' >= e`.
-//! 2. The writer stores `current = v + 1`, then a sequentially consistent fence, then reads all slots and frees what
-//!    was last reached by `v` only if every pinned slot is `> v`.
-//! 3. One fence is first. If the reader's, the writer sees `pinned = e`; it frees only versions `< e <= e'`. If the
-//!    writer's, the reader's second look finds `e' >= v + 1`, which does not reach what is freed.
+//! 1. The reader stores `pinned = e`, where `e` is a value that it loaded from `current`. It then executes a
+//!    sequentially consistent fence, loads `current` again, and uses that version, `e' >= e`.
+//! 2. The writer stores `current = v + 1`, executes a sequentially consistent fence, and reads all reader
+//!    slots. It frees the pages whose last version is `v` only if every pinned slot is greater than `v`.
+//! 3. One of the two fences comes first. If it is the reader's, the writer sees `pinned = e` and frees only
+//!    pages whose last version is below `e`, and thus below `e'`. If it is the writer's, the reader's second
+//!    load returns `e' >= v + 1`, a version that contains none of the freed pages.
 //!
-//! The words travel in a ring of records, each guarded as in a seqlock by `current` itself: record `v % RING` is
-//! overwritten for version `v + RING`, so a reader that sees `current` move on by `RING - 1` or more meanwhile looks
-//! again. All of it is safe code; `tests/loom_publish.rs` runs it under loom.
+//! The root and the tag are stored in a ring of records, with `current` acting as a seqlock. Record
+//! `v % RING` is overwritten for version `v + RING`, so a reader retries if `current` advanced by `RING - 1`
+//! or more while it copied the record.
+//!
+//! This module contains no unsafe code. `tests/loom_publish.rs` checks it with the loom model checker.
 
 use super::page::PageNo;
 use super::sync::{AtomicU64, Ordering, fence};
 
-/// Words of its own the store publishes with a root: revision, history watermark and the like.
+/// The number of 64-bit words in a [`Tag`].
 pub const TAG_WORDS: usize = 6;
 
-/// The store's words.
+/// Data that the MVCC store publishes atomically with a root, such as the revision and the history watermark.
+/// The pager does not interpret it.
 pub type Tag = [u64; TAG_WORDS];
 
-/// One published version of the tree.
+/// An immutable, published version of the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Version {
-    /// Its number; each publication adds one. Goes on over restarts from the checkpoint's.
+    /// The version number. It increases by one with each publication, and continues from the checkpoint's
+    /// version after a restart.
     pub number: u64,
-    /// Its root page; none in a store that never had a tree.
+    /// The root page, or `None` if no tree has been published yet.
     pub root: Option<PageNo>,
-    /// The store's words.
+    /// The MVCC store's data for this version.
     pub tag: Tag,
 }
 
-/// The newest version and who still reads older ones. Shared by one writer and many readers.
+/// The newest version and the versions that readers have pinned. It is shared by one writer and many readers.
 #[derive(Debug)]
 pub struct Publication {
     current: AtomicU64,
     ring: [Record; RING],
-    /// Slots are claimed and left by readers, so their number bounds the readers.
+    /// One slot per possible reader, holding `VACANT`, `IDLE` or a pinned version number.
     slots: Box<[Slot]>,
-    /// Slots beyond this many were never claimed; the writer need not look at them.
+    /// The number of leading slots that have ever been claimed. The writer does not scan the others.
     claimed: AtomicU64,
 }
 
-/// Records are few: a reader looks again only if this many publications less one pass while it copies seven words.
+/// The number of records in the ring. A small ring suffices, because a reader retries only if `RING - 1`
+/// versions are published while it copies seven words.
 const RING: usize = if cfg!(loom) { 2 } else { 8 };
 
 #[derive(Debug)]
@@ -57,18 +65,18 @@ struct Record {
     tag: [AtomicU64; TAG_WORDS],
 }
 
-/// A reader's slot on a cache line of its own: it is written twice per read.
+/// A reader slot. It has its own cache line because it is written twice for every read.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Slot(AtomicU64);
 
-/// No reader owns the slot.
+/// The value of a slot that no reader owns.
 const VACANT: u64 = u64::MAX;
-/// Its reader holds nothing.
+/// The value of a slot whose reader has no version pinned.
 const IDLE: u64 = u64::MAX - 1;
 
 impl Publication {
-    /// Starts at `version`, with room for `readers_max` readers.
+    /// Creates a publication whose newest version is `version`, with slots for `readers_max` readers.
     pub fn new(version: Version, readers_max: usize) -> Publication {
         let publication = Publication {
             current: AtomicU64::new(version.number),
@@ -83,17 +91,21 @@ impl Publication {
         publication
     }
 
-    /// Makes `version` the newest one. Only the one writer calls this, with the next number.
+    /// Makes `version` the newest version. Only the writer may call this.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless the version number is exactly one higher than the current one.
     pub fn publish(&self, version: Version) {
         let before = self.current.load(Ordering::Relaxed);
-        assert_eq!(version.number, before + 1, "versions are published one after the other");
-        // Whoever sees a word of the new record also sees that `current` reached `before`.
+        assert_eq!(version.number, before + 1, "version numbers must be consecutive");
+        // A reader that sees any word of the new record must also see that `current` has reached `before`.
         fence(Ordering::Release);
         self.record(version.number).fill(version);
         self.current.store(version.number, Ordering::Release);
     }
 
-    /// The newest version. What it reaches is safe to read for the writer, and for a reader that is pinned.
+    /// Returns the newest version. Its pages may be read only by the writer or by a reader that holds a pin.
     pub fn newest(&self) -> Version {
         loop {
             let number = self.current.load(Ordering::Acquire);
@@ -107,37 +119,40 @@ impl Publication {
         }
     }
 
-    /// Claims a slot for a new reader; none if there are as many readers as there may be.
+    /// Claims a slot for a new reader and returns its index, or `None` if all slots are taken.
     pub fn register(&self) -> Option<usize> {
         let slot = self.slots.iter().position(|slot| {
             slot.0.compare_exchange(VACANT, IDLE, Ordering::Acquire, Ordering::Relaxed).is_ok()
         })?;
-        // Ordered like the pins themselves: before the fence of the first one.
+        // Relaxed ordering suffices: like the pin itself, this store precedes the fence in the first `pin`.
         self.claimed.fetch_max(slot as u64 + 1, Ordering::Relaxed);
         Some(slot)
     }
 
-    /// Gives up a reader's slot.
+    /// Releases a slot that was returned by [`Publication::register`].
     pub fn deregister(&self, slot: usize) {
         self.slots[slot].0.store(VACANT, Ordering::Release);
     }
 
-    /// Holds on to the newest version and everything after it, until [`Publication::unpin`].
+    /// Returns the newest version, and protects it and all later versions from reuse until
+    /// [`Publication::unpin`] is called for `slot`.
     pub fn pin(&self, slot: usize) -> Version {
         let seen = self.current.load(Ordering::Relaxed);
-        // Release: a writer that sees this pin also has every read under the slot's earlier pins behind it.
+        // Release ordering ensures that a writer that sees this pin is ordered after all reads made under the
+        // slot's earlier pins.
         self.slots[slot].0.store(seen, Ordering::Release);
         fence(Ordering::SeqCst);
         self.newest()
     }
 
-    /// Lets go. The reader's reads happen before whatever the writer does to the pages then.
+    /// Releases the pin in `slot`. The reader's accesses happen before any later reuse of the pages.
     pub fn unpin(&self, slot: usize) {
         self.slots[slot].0.store(IDLE, Ordering::Release);
     }
 
-    /// The oldest version some reader may hold, or `u64::MAX - 1` or more when there is none. Only the one writer
-    /// calls this: what was last reached before the answer is free.
+    /// Returns the oldest version that a reader may be using, or at least `u64::MAX - 1` if none is pinned.
+    ///
+    /// Pages whose last version is lower than the result may be reused. Only the writer may call this.
     pub fn oldest_pinned(&self) -> u64 {
         fence(Ordering::SeqCst);
         let claimed = &self.slots[..self.claimed.load(Ordering::Relaxed) as usize];
@@ -167,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pin_holds_its_version_and_later_ones() {
+    fn pin_protects_its_version_until_it_is_released() {
         let publication = Publication::new(version(5), 2);
         let slot = publication.register().unwrap();
         assert!(publication.oldest_pinned() >= IDLE);
@@ -183,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_bounded_and_used_again() {
+    fn reader_slots_are_limited_and_reused() {
         let publication = Publication::new(version(0), 2);
         assert_eq!((publication.register(), publication.register()), (Some(0), Some(1)));
         assert_eq!(publication.register(), None);

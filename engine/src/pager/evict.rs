@@ -1,11 +1,15 @@
-//! Taking clean pages out of memory when the index outgrows its share.
+//! Evicts clean pages from memory when the index exceeds its memory budget.
 //!
-//! A clock with a second chance: a hand goes round the file by windows of 64 pages. What it finds warm it marks cold;
-//! what it finds still cold on its next round, because no visit cleared the mark, it evicts. Only pages of a durable
-//! checkpoint are evicted, and only while none is out, so every page evicted can be read again. A frame goes back after
-//! the epochs. In the mapping a window is evicted as a whole, as it was locked as a whole: one warm page keeps it.
+//! This is the CLOCK (second chance) algorithm. The clock hand sweeps the file in windows of 64 pages and
+//! marks each resident page as cold. Any access clears the mark. A page that is still cold on the next sweep
+//! is evicted.
 //!
-//! A reader that meets an evicted page gets a miss, and finds it again through the loader.
+//! Only pages of a durable checkpoint are evicted, and only while no checkpoint is in progress, so every
+//! evicted page can be read back. Its memory is reused once no reader can be using it. Pages in the mapping
+//! are locked by window and therefore evicted by window: one recently used page keeps the whole window
+//! resident.
+//!
+//! A reader that accesses an evicted page gets a miss, and the loader reads the page again.
 
 use super::layout::FIRST_PAGE;
 use super::limbo::What;
@@ -14,22 +18,25 @@ use super::page::PageNo;
 use super::space::Place;
 use super::writer::Writer;
 
-/// Windows the hand passes at one call: 16 MiB of pages, some 20 us.
+/// The maximum number of windows examined per call. They cover 16 MiB of pages and take about 20 µs.
 const WINDOWS_MAX: u32 = 64;
 
-/// Where the clock stands.
+/// The state of the eviction algorithm.
 #[derive(Debug, Default)]
 pub(super) struct Eviction {
-    /// The next window.
+    /// The number of the next window to examine.
     hand: u32,
-    /// Evicted windows that fell free while a checkpoint, which locks windows, was out.
+    /// Evicted windows that could not be unlocked yet, because a checkpoint, which locks windows, was in
+    /// progress.
     postponed: Vec<PageNo>,
 }
 
 impl Writer {
-    /// Evicts clean pages as long as more than `resident_max` pages are in memory. One call is one short step; the
-    /// next goes on where it stopped, so a driver over its budget calls once a turn. Does nothing while a checkpoint
-    /// is out.
+    /// Evicts clean pages while more than `resident_max` pages are in memory.
+    ///
+    /// Each call does a bounded amount of work and continues where the previous one stopped, so a caller that
+    /// is over its budget should call this once per event-loop iteration. It does nothing while a checkpoint
+    /// is in progress.
     pub fn evict(&mut self, resident_max: u32) {
         if self.is_checkpointing() {
             return;
@@ -45,7 +52,7 @@ impl Writer {
         }
     }
 
-    /// The hand passes the window that begins at `base`.
+    /// Marks or evicts the clean pages in the window that starts at page `base`.
     pub(super) fn pass(&mut self, base: u32) {
         let (mut frames, mut mapped) = (Vec::new(), Vec::new());
         let clean = (base.max(FIRST_PAGE)..base + WINDOW).map(PageNo).filter(|no| self.slots.is_clean(*no));
@@ -65,7 +72,7 @@ impl Writer {
         if mapped.iter().any(|no| !self.space.is_cold(*no)) {
             mapped.into_iter().for_each(|no| self.space.cool(no));
         } else if !mapped.is_empty() {
-            // One that is visited in this moment stays; the window then stays locked.
+            // A page that is accessed at this very moment is not evicted, and then the window stays locked.
             for no in mapped {
                 self.space.evict(no);
             }
@@ -73,7 +80,8 @@ impl Writer {
         }
     }
 
-    /// Lets the system have a window of the mapping that no version's reader looks at, unless pages of it came back.
+    /// Unlocks and releases an evicted window of the mapping once no reader can be using it, unless some of
+    /// its pages are resident again or are being loaded.
     pub(super) fn release_window(&mut self, first: PageNo) {
         if self.is_checkpointing() {
             self.eviction.postponed.push(first);
@@ -86,7 +94,7 @@ impl Writer {
         }
     }
 
-    /// The checkpoint is back: windows that waited for it go round again.
+    /// Puts the windows that were postponed during a checkpoint back into limbo.
     pub(super) fn retry_windows(&mut self) {
         let postponed = std::mem::take(&mut self.eviction.postponed);
         self.limbo.push(self.published.number, What::Windows(postponed));

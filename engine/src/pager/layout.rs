@@ -1,7 +1,8 @@
-//! The bytes of `index.db`, format 1.
+//! The on-disk format of `index.db`, version 1.
 //!
-//! The file is an array of 4 KiB slots. Slots 0 and 1 are the meta pages; every other slot is free, a tree page or a
-//! bitmap page. All numbers are little-endian.
+//! The file is an array of 4 KiB slots. Slots 0 and 1 hold the meta pages, each of which describes one
+//! checkpoint. Every other slot is free, a tree page, or a bitmap page. A checkpoint's sequence number is
+//! called its *generation*. All integers are little-endian.
 //!
 //! ```text
 //!  slot     0        1        2        3        4        5
@@ -14,46 +15,45 @@
 //!   0  crc32 of bytes 4..4096                 4
 //!   4  page number: its slot                  4
 //!   8  birth: version that wrote it           8
-//!  16  body: the tree's, or bits              4080
+//!  16  body: tree node or bitmap              4080
 //!
-//!  meta page: generation g stands in slot g % 2
-//!   0  crc32 of bytes 4..4096                 4     these three keep their place in every
-//!   4  magic "KTNINDEX"                       8     future format, so that a newer file is
-//!  12  format                                 4     refused by name and never taken for damage
+//!  meta page: generation g is stored in slot g % 2
+//!   0  crc32 of bytes 4..4096                 4     every future format keeps these three
+//!   4  magic "KTNINDEX"                       8     fields, so that a newer file is reported
+//!  12  format                                 4     as unsupported and not as corrupt
 //!  16  generation: 0 is the empty store       8
 //!  24  version: number of the tree version    8
 //!  32  root page, 0 in generation 0           4
-//!  36  page count: slots in use end here      4
-//!  40  bitmap pages                           4
+//!  36  page count: bound on slots in use      4
+//!  40  number of bitmap pages                 4
 //!  44  payload length                         4
-//!  48  payload: the store's, opaque           1024
-//! 1072 numbers of the bitmap pages            4 each, at most 756
+//!  48  payload: opaque to the pager           1024
+//! 1072 slots of the bitmap pages              4 each, at most 756
 //! ```
 //!
-//! Bit `i` of bitmap page `n` (lowest bit of the lowest byte first) tells whether slot `n * 32640 + i` is in use by
-//! this generation, its bitmap pages included. The bits 0 and 1 are always set.
+//! Bit `i` of bitmap page `n`, counting from the lowest bit of the first byte, is set if this generation uses
+//! slot `n * 32640 + i`. That includes the bitmap pages themselves. The bits for slots 0 and 1 are always
+//! set.
 //!
-//! History of versions: 1, the first.
-
-use std::fmt;
+//! Format 1 is the only format so far.
 
 use super::MapError;
 use super::bitmap::Bitmap;
 use super::page::{PAGE_HEADER, PAGE_SIZE, Page, PageNo};
 
-/// The format written, and the only one read.
+/// The format version that this code writes, and the only one that it reads.
 pub const FORMAT: u32 = 1;
 
-/// Slots before the first page: the two meta pages.
+/// The first slot that can hold a tree or bitmap page. The two slots before it hold the meta pages.
 pub const FIRST_PAGE: u32 = 2;
 
-/// Longest payload a meta page carries, in bytes.
+/// The maximum size of the payload in a meta page, in bytes.
 pub const PAYLOAD_SIZE_MAX: usize = 1024;
 
-/// Slots one bitmap page speaks for.
+/// The number of slots that one bitmap page covers.
 pub const SLOTS_PER_BITMAP_PAGE: u32 = ((PAGE_SIZE - PAGE_HEADER) * 8) as u32;
 
-/// Largest number of slots: 64 GiB.
+/// The maximum number of slots, which corresponds to a 64 GiB file.
 pub const SLOT_COUNT_MAX: u32 = 1 << 24;
 
 const MAGIC: [u8; 8] = *b"KTNINDEX";
@@ -76,36 +76,36 @@ const BITMAP_COUNT_MAX: usize = (PAGE_SIZE - META_BITMAP) / 4;
 
 const _: () = assert!(PAGE_BIRTH + 8 == PAGE_HEADER);
 const _: () = assert!(META_PAYLOAD == 48 && META_BITMAP == 1072 && BITMAP_COUNT_MAX == 756);
-// One meta page names every bitmap page of the largest file.
+// A meta page must be able to list all bitmap pages of the largest possible file.
 const _: () = assert!(BITMAP_COUNT_MAX as u64 * SLOTS_PER_BITMAP_PAGE as u64 >= SLOT_COUNT_MAX as u64);
-// Generation 0 has neither payload nor bitmap: everything but zeroes lies in the first 512 bytes, which a power cut
-// leaves whole or absent.
+// Generation 0 has no payload and no bitmap pages. All of its nonzero bytes must be in the first sector, so
+// that it is written atomically.
 const _: () = assert!(META_PAYLOAD <= 512);
 
-/// First byte of a page in the file.
+/// Returns the offset of page `no` in the file, in bytes.
 pub const fn offset_of(no: PageNo) -> u64 {
     no.0 as u64 * PAGE_SIZE as u64
 }
 
-/// What one meta page says.
+/// The contents of a meta page, which describes one checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// Number of the checkpoint; 0 is the store without a tree.
+    /// The checkpoint's sequence number. Generation 0 is the empty store, which has no tree.
     pub generation: u64,
-    /// Number of the tree version it holds.
+    /// The number of the tree version in the checkpoint.
     pub version: u64,
-    /// Root of the tree; none in generation 0.
+    /// The root page of the tree, or `None` in generation 0.
     pub root: Option<PageNo>,
-    /// Slots in use lie below this one.
+    /// All slots in use have numbers below this one.
     pub page_count: u32,
-    /// The store's own bytes, at most [`PAYLOAD_SIZE_MAX`].
+    /// Data that the caller stores with the checkpoint, at most [`PAYLOAD_SIZE_MAX`] bytes.
     pub payload: Vec<u8>,
-    /// The pages that hold the bitmap of slots in use, in order.
+    /// The pages that hold the bitmap of the slots in use, in order.
     pub bitmap_pages: Vec<PageNo>,
 }
 
 impl Meta {
-    /// The meta page of a store without a tree.
+    /// Returns the meta page of generation 0, which describes an empty store.
     pub fn empty() -> Meta {
         Meta {
             generation: 0,
@@ -117,15 +117,23 @@ impl Meta {
         }
     }
 
-    /// The slot of this generation.
+    /// Returns the slot in which this meta page is stored, 0 or 1.
     pub fn slot(&self) -> PageNo {
         PageNo((self.generation % 2) as u32)
     }
 
-    /// The page as it stands in the file.
+    /// Encodes the meta page, including its checksum.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the payload or the list of bitmap pages does not fit.
     pub fn encode(&self) -> Box<Page> {
-        assert!(self.payload.len() <= PAYLOAD_SIZE_MAX, "payload of {} bytes", self.payload.len());
-        assert!(self.bitmap_pages.len() <= BITMAP_COUNT_MAX, "{} bitmap pages", self.bitmap_pages.len());
+        assert!(self.payload.len() <= PAYLOAD_SIZE_MAX, "payload too large: {} bytes", self.payload.len());
+        assert!(
+            self.bitmap_pages.len() <= BITMAP_COUNT_MAX,
+            "too many bitmap pages: {}",
+            self.bitmap_pages.len()
+        );
         let mut page = Box::new([0; PAGE_SIZE]);
         page[META_MAGIC..META_FORMAT].copy_from_slice(&MAGIC);
         put_u32(&mut page, META_FORMAT, FORMAT);
@@ -143,12 +151,14 @@ impl Meta {
         page
     }
 
-    /// Reads the meta page that stands in `slot`.
+    /// Decodes the meta page that was read from `slot`.
     ///
-    /// Errors: [`MapError::Format`] for a sound page of another format, [`MapError::Damaged`] for anything else that
-    /// is not a meta page of this slot.
+    /// # Errors
+    ///
+    /// Returns [`PagerError::Format`] for an intact meta page of another format, and [`PagerError::Corrupt`]
+    /// for anything else that is not a valid meta page for this slot.
     pub fn decode(slot: PageNo, page: &Page) -> Result<Meta, MapError> {
-        let damaged = |flaw| MapError::Damaged { page: slot, flaw };
+        let damaged = |reason| MapError::Damaged { page: slot, reason };
         if u32_at(page, CRC) != crc(page) {
             return Err(damaged(Flaw::Checksum));
         }
@@ -177,7 +187,7 @@ impl Meta {
         Ok(meta)
     }
 
-    /// Whether the numbers fit together.
+    /// Verifies that the meta page belongs in `slot` and that its fields are consistent.
     fn check(&self, slot: PageNo) -> Result<(), Flaw> {
         if self.slot() != slot {
             return Err(Flaw::PageNumber);
@@ -195,48 +205,43 @@ impl Meta {
     }
 }
 
-/// What is wrong with a page.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why a page of the index is considered corrupt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Flaw {
-    /// The checksum does not match the bytes.
+    /// The checksum does not match the contents.
+    #[error("checksum mismatch")]
     Checksum,
-    /// The page says it is another one: a misdirected write.
+    /// The page belongs in a different slot, which indicates a misdirected write.
+    #[error("the page belongs at a different offset")]
     PageNumber,
-    /// Not a meta page of an index.
+    /// A meta page does not have the expected magic bytes.
+    #[error("the page is not a meta page")]
     Magic,
-    /// Sound bytes with impossible numbers in them.
+    /// The checksum is correct, but values in the page are out of range or inconsistent.
+    #[error("the page contains out-of-range values")]
     Bounds,
-    /// Nothing was ever written there.
+    /// The page is past the end of the file, or was never written.
+    #[error("the page is missing from the file")]
     Unwritten,
 }
 
-impl fmt::Display for Flaw {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Flaw::Checksum => "checksum mismatch",
-            Flaw::PageNumber => "it carries the number of another page",
-            Flaw::Magic => "it is not a meta page",
-            Flaw::Bounds => "its numbers are impossible",
-            Flaw::Unwritten => "it was never written",
-        })
-    }
-}
-
-/// Starts a new page: number and birth, no checksum yet.
+/// Initializes the header of a new page with its number and the version that creates it. The checksum is not
+/// set.
 pub(super) fn start_page(page: &mut Page, no: PageNo, birth: u64) {
     put_u32(page, PAGE_NUMBER, no.0);
     put_u64(page, PAGE_BIRTH, birth);
 }
 
-/// Fills in the checksum of a copy that is about to be written, and the number in case the tree touched it.
+/// Sets the checksum in a copy of a page that is about to be written. The page number is set again in case
+/// the tree overwrote the header.
 pub(super) fn seal_page(page: &mut Page, no: PageNo) {
     put_u32(page, PAGE_NUMBER, no.0);
     put_crc(page);
 }
 
-/// Checks a page that was brought in.
+/// Verifies the checksum and the page number of a page that was read from the file.
 pub(super) fn check_page(page: &Page, no: PageNo) -> Result<(), MapError> {
-    let damaged = |flaw| Err(MapError::Damaged { page: no, flaw });
+    let damaged = |reason| Err(MapError::Damaged { page: no, reason });
     if u32_at(page, CRC) != crc(page) {
         return damaged(Flaw::Checksum);
     }
@@ -246,12 +251,12 @@ pub(super) fn check_page(page: &Page, no: PageNo) -> Result<(), MapError> {
     Ok(())
 }
 
-/// The version that wrote the page.
+/// Returns the version that created the page.
 pub(super) fn birth_of(page: &Page) -> u64 {
     u64_at(page, PAGE_BIRTH)
 }
 
-/// Makes `page` bitmap page number `index` of a file: the bits of its stretch of slots. No checksum yet.
+/// Fills `page` with the part of `bits` that bitmap page number `index` covers. The checksum is not set.
 pub(super) fn fill_bitmap_page(page: &mut Page, bits: &Bitmap, index: usize, no: PageNo, birth: u64) {
     start_page(page, no, birth);
     let first_word = index * WORDS_PER_BITMAP_PAGE;
@@ -260,7 +265,7 @@ pub(super) fn fill_bitmap_page(page: &mut Page, bits: &Bitmap, index: usize, no:
     }
 }
 
-/// Takes the bits of a checked bitmap page into `bits`.
+/// Copies the contents of bitmap page number `index`, which must have been verified, into `bits`.
 pub(super) fn decode_bitmap_page(page: &Page, index: usize, bits: &mut Bitmap) {
     let first_word = index * WORDS_PER_BITMAP_PAGE;
     for (i, bytes) in page[PAGE_HEADER..].chunks_exact(8).enumerate() {
@@ -319,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_a_meta_page_is_noticed() {
+    fn bit_flip_in_any_byte_of_a_meta_page_is_detected() {
         let good = meta().encode();
         for at in 0..PAGE_SIZE {
             let mut bad = good.clone();
@@ -329,12 +334,12 @@ mod tests {
     }
 
     #[test]
-    fn sound_bytes_with_impossible_numbers_are_refused() {
+    fn inconsistent_meta_page_with_a_valid_checksum_is_rejected() {
         let check = |change: &dyn Fn(&mut Meta), expected| {
             let mut meta = meta();
             change(&mut meta);
             let got = Meta::decode(meta.slot(), &meta.encode());
-            assert_eq!(got, Err(MapError::Damaged { page: meta.slot(), flaw: expected }));
+            assert_eq!(got, Err(MapError::Damaged { page: meta.slot(), reason: expected }));
         };
         check(&|m| m.root = None, Flaw::Bounds);
         check(&|m| m.root = Some(PageNo(1)), Flaw::Bounds);
@@ -346,11 +351,11 @@ mod tests {
         check(&|m| m.bitmap_pages[1] = PageNo(40_000), Flaw::Bounds);
         check(&|m| m.generation = 0, Flaw::Bounds);
         let misplaced = Meta::decode(PageNo(0), &meta().encode());
-        assert_eq!(misplaced, Err(MapError::Damaged { page: PageNo(0), flaw: Flaw::PageNumber }));
+        assert_eq!(misplaced, Err(MapError::Damaged { page: PageNo(0), reason: Flaw::PageNumber }));
     }
 
     #[test]
-    fn another_format_is_named_and_not_called_damage() {
+    fn unknown_format_is_not_reported_as_corruption() {
         let mut page = meta().encode();
         put_u32(&mut page, META_FORMAT, 99);
         put_crc(&mut page);
@@ -358,16 +363,16 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_checked_by_sum_and_number() {
+    fn page_check_verifies_checksum_and_page_number() {
         let mut page: Page = [0x5a; PAGE_SIZE];
         start_page(&mut page, PageNo(12), 34);
         seal_page(&mut page, PageNo(12));
         assert_eq!(check_page(&page, PageNo(12)), Ok(()));
         assert_eq!(birth_of(&page), 34);
-        let misdirected = MapError::Damaged { page: PageNo(13), flaw: Flaw::PageNumber };
+        let misdirected = MapError::Damaged { page: PageNo(13), reason: Flaw::PageNumber };
         assert_eq!(check_page(&page, PageNo(13)), Err(misdirected));
         page[4095] ^= 1;
-        let rotten = MapError::Damaged { page: PageNo(12), flaw: Flaw::Checksum };
+        let rotten = MapError::Damaged { page: PageNo(12), reason: Flaw::Checksum };
         assert_eq!(check_page(&page, PageNo(12)), Err(rotten));
     }
 

@@ -1,4 +1,4 @@
-//! Pages, slots and frames that wait for the last reader of an old version.
+//! A queue of pages, slots and frames that cannot be reused until readers of old versions have finished.
 
 use std::collections::VecDeque;
 
@@ -6,34 +6,34 @@ use super::page::PageNo;
 use super::space::Frame;
 use crate::seeded::{self, Bug};
 
-/// Things that fall free in the order they were let go.
+/// Retired resources, in the order in which they were retired.
 #[derive(Debug, Default)]
 pub(super) struct Limbo {
     batches: VecDeque<Batch>,
 }
 
-/// What was let go together.
+/// Resources that were retired together.
 #[derive(Debug)]
 struct Batch {
-    /// The last version that reaches it.
+    /// The last version whose readers may use these resources.
     last: u64,
     what: What,
 }
 
-/// What waits.
+/// A list of retired resources of one kind.
 #[derive(Debug)]
 pub(super) enum What {
-    /// Whole pages: memory and slot.
+    /// Pages whose memory and slot will both be freed.
     Pages(Vec<PageNo>),
-    /// The memory of pages whose slot a durable checkpoint holds.
+    /// Pages whose memory will be freed, while a durable checkpoint still holds their slot.
     Memory(Vec<PageNo>),
-    /// Frames whose pages are found in the mapping now.
+    /// Frames whose pages have been evicted or have moved to the mapping.
     Frames(Vec<Frame>),
-    /// Windows of the mapping, by their first page, from which all pages were evicted.
+    /// Windows of the mapping whose pages were evicted, each identified by its first page.
     Windows(Vec<PageNo>),
 }
 
-/// One thing that fell free.
+/// One resource that may now be reused. The variants correspond to those of [`LimboItems`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Free {
     Page(PageNo),
@@ -43,13 +43,16 @@ pub(super) enum Free {
 }
 
 impl Limbo {
-    /// Lets go of `what`, which `last` is the last version to reach.
+    /// Adds resources that readers of version `last` or earlier may still be using.
     pub fn push(&mut self, last: u64, what: What) {
-        debug_assert!(self.batches.back().is_none_or(|batch| batch.last <= last), "versions only grow");
+        debug_assert!(
+            self.batches.back().is_none_or(|batch| batch.last <= last),
+            "versions must not decrease"
+        );
         self.batches.push_back(Batch { last, what });
     }
 
-    /// The next thing that no version from `oldest` on reaches.
+    /// Removes and returns a resource that is not used by version `oldest` or any later one.
     pub fn pop(&mut self, oldest: u64) -> Option<Free> {
         loop {
             let batch = self.batches.front_mut()?;
@@ -69,7 +72,7 @@ impl Limbo {
         }
     }
 
-    /// How many things wait.
+    /// Returns the number of resources that are waiting.
     pub fn len(&self) -> usize {
         self.batches.iter().map(Batch::len).sum()
     }
@@ -89,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn things_fall_free_once_their_last_version_has_no_reader() {
+    fn resources_are_freed_once_their_last_version_has_no_readers() {
         let mut limbo = Limbo::default();
         limbo.push(3, What::Pages(vec![PageNo(7), PageNo(8)]));
         limbo.push(4, What::Memory(vec![]));

@@ -1,12 +1,14 @@
-//! Bringing pages in: on demand after a [`Miss`](super::page::Miss), and one after the other in the background.
+//! Loads pages from the index file, on demand after a [`Miss`](super::page::Miss) and sequentially in the
+//! background.
 //!
-//! Pages come in by windows of 64 (256 KiB), aligned, only those of the window that the tree contains and that are
-//! not in memory. Without a mapping a window is a read whose pages are copied into frames. With one it is a
-//! [`Populate`] for a background thread, which faults the window in and locks it; where memory may not be locked
-//! (RLIMIT_MEMLOCK) the loader goes over to reads for good, since a page that may vanish again is no hit.
+//! Pages are loaded in aligned *windows* of 64 pages (256 KiB). Only those pages of a window that are part of
+//! the tree and not yet in memory are loaded. If the file is not mapped, the window is read and its pages are
+//! copied into frames. If it is mapped, a [`Populate`] job on a background thread faults the window in and
+//! locks it. If memory cannot be locked (`RLIMIT_MEMLOCK`), the loader switches to reads permanently, because
+//! the kernel could drop an unlocked page and the next access would block.
 //!
-//! While a window is being read none of its slots changes hands: a slot that falls free meanwhile waits for the end
-//! of the read ([`Reading`]), so what arrives is always the page that was asked for.
+//! A slot is never reused while it is being loaded. If it becomes free during a load, it is held back until
+//! the load ends (see [`InflightLoads`]), so a load always returns the page that was requested.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,60 +16,60 @@ use std::sync::Arc;
 use super::MapError;
 use super::layout;
 use super::page::{PAGE_SIZE, Page, PageNo};
-use super::range::Unpopulated;
+use super::range::PopulateError;
 use super::space::{Place, Space};
 use super::writer::Writer;
 use crate::disk::{Disk, FileName, Op, Outcome, Output, Owner, Token};
 
-/// Pages of a window, one bit of a word each.
+/// The number of pages in a window, chosen so that a set of them fits in a `u64`.
 pub(super) const WINDOW: u32 = 64;
 
-/// Windows being read at most.
+/// The maximum number of loads in flight.
 const LOADS_MAX: usize = 8;
 
-/// Windows the background preload has in flight at most.
+/// Background preloading starts a load only while fewer than this many are in flight.
 const PRELOADS_MAX: usize = 6;
 
-/// Brings pages in. One beside the writer, whose turn it shares.
+/// Schedules the loading of pages that are not in memory. It runs on the same thread as the [`Writer`].
 #[derive(Debug, Default)]
 pub struct Loader {
-    /// Windows asked for, oldest first; bounded by the number of windows, as none is listed twice.
+    /// The requested windows, oldest first. No window is listed twice, which bounds the length.
     wanted: VecDeque<u32>,
     next_id: u64,
-    /// First window the preload has not looked at.
+    /// The next window for background preloading to examine.
     preload: u32,
-    /// Memory may not be locked: read into frames.
+    /// Whether locking memory has failed, so that pages must be read into frames.
     unlockable: bool,
 }
 
-/// Answer to a wish.
+/// The state of a page that was requested with [`Loader::request`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// In memory already; try again at once.
+    /// The page is in memory. The caller can retry immediately.
     Ready,
-    /// On its way; try again after a load has ended.
+    /// The page will be loaded. The caller should retry after a load has completed.
     Coming,
-    /// Not part of the newest version: pin that and start over. For a walk that was on the newest version it means
-    /// a damaged tree.
+    /// The page is not part of the newest version. The caller should pin the newest version and start again.
+    /// If it was already reading the newest version, the tree is corrupt.
     Gone,
 }
 
-/// Work the loader gives out.
+/// A load that the caller must execute on behalf of the [`Loader`].
 #[derive(Debug)]
 pub enum Load {
-    /// For the disk; its end goes to [`Loader::on_completed`].
+    /// A disk read. Report its outcome to [`Loader::on_completed`].
     Read(Token, Op),
-    /// For a background thread; its end goes to [`Loader::on_populated`].
+    /// A job for a background thread. Report its result to [`Loader::on_populated`].
     Populate(Populate),
 }
 
 impl Loader {
-    /// A loader that asks for nothing yet.
+    /// Creates a loader with no pending requests.
     pub fn new() -> Loader {
         Loader::default()
     }
 
-    /// Asks for a page that was missed.
+    /// Requests page `no` after a miss. If it must be loaded, [`Loader::poll`] will return the load.
     pub fn want(&mut self, writer: &Writer, no: PageNo) -> Wanted {
         if writer.space.place(no) != Place::Nowhere {
             return Wanted::Ready;
@@ -82,7 +84,7 @@ impl Loader {
         Wanted::Coming
     }
 
-    /// The next piece of work for what was asked for.
+    /// Returns the next load for a requested page, or `None` if there is none or too many are in flight.
     pub fn poll(&mut self, writer: &mut Writer) -> Option<Load> {
         while writer.reading.len() < LOADS_MAX {
             let window = self.wanted.pop_front()?;
@@ -93,13 +95,15 @@ impl Loader {
         None
     }
 
-    /// Whether [`Loader::poll`] may have something.
+    /// Returns whether [`Loader::poll`] may return a load.
     pub fn has_loads(&self, writer: &Writer) -> bool {
         writer.reading.len() < LOADS_MAX && !self.wanted.is_empty()
     }
 
-    /// The next piece of background work, once nothing that was asked for waits: pages in the order of the file.
-    /// Ends when everything is in memory, or only an eighth of the frames is left.
+    /// Returns the next background load. Preloading goes through the file in order, and pauses while
+    /// requested pages are waiting.
+    ///
+    /// It stops at the end of the file, or when only an eighth of the frames remain available.
     pub fn poll_preload(&mut self, writer: &mut Writer) -> Option<Load> {
         let spare = writer.space.limits().frame_count_max / 8;
         while self.wanted.is_empty() && writer.reading.len() < PRELOADS_MAX && writer.frames.room() > spare {
@@ -114,9 +118,15 @@ impl Loader {
         None
     }
 
-    /// A read ended: its pages are checked and are hits from now on.
+    /// Handles the outcome of a [`Load::Read`] by verifying its pages and making them resident.
     ///
-    /// Errors: the disk failed, or a page is damaged; the message names file, page and offset.
+    /// # Errors
+    ///
+    /// Returns an error if the read failed, a page is corrupt, or no frame is available.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `token` does not belong to a load in flight.
     pub fn on_completed(
         &mut self,
         writer: &mut Writer,
@@ -131,7 +141,7 @@ impl Loader {
         assert_eq!(
             data.len(),
             window.span() as usize * PAGE_SIZE,
-            "length of the window at {:?}",
+            "the read of the window at {:?} returned the wrong number of bytes",
             window.first()
         );
         let (pages, _) = data.as_chunks::<PAGE_SIZE>();
@@ -145,7 +155,12 @@ impl Loader {
         Ok(())
     }
 
-    /// A populate ended: its pages are hits from now on, or will be read.
+    /// Handles the result of a [`Load::Populate`]. Its pages become resident or, if they could not be locked,
+    /// are queued to be read into frames.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a page could not be read or is corrupt.
     pub fn on_populated(&mut self, writer: &mut Writer, done: Populated) -> Result<(), MapError> {
         let window = writer.end_reading(done.id);
         match done.outcome? {
@@ -162,14 +177,22 @@ impl Loader {
         Ok(())
     }
 
-    /// Brings one page in, waiting for the disk: for recovery and tests.
+    /// Loads page `no` using blocking I/O, for recovery and tests. Never returns [`LoadStatus::Pending`].
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a read fails, a page is corrupt, or no frame is available.
+    ///
+    /// # Panics
+    ///
+    /// May panic if loads returned by [`Loader::poll`] or [`Loader::poll_preload`] are still in flight.
     pub fn load(&mut self, writer: &mut Writer, disk: &mut dyn Disk, no: PageNo) -> Result<Wanted, MapError> {
         loop {
             let wanted = self.want(writer, no);
             if wanted != Wanted::Coming {
                 return Ok(wanted);
             }
-            match self.poll(writer).expect("a page that is coming is waited for in turn") {
+            match self.poll(writer).expect("a pending page has a queued load") {
                 Load::Read(token, op) => {
                     let outcome = disk.run(op);
                     self.on_completed(writer, token, outcome)?;
@@ -179,7 +202,7 @@ impl Loader {
         }
     }
 
-    /// Starts on a window, unless there is nothing in it to bring in.
+    /// Starts loading a window. Returns `None` if none of its pages needs to be loaded.
     fn start(&mut self, writer: &mut Writer, window: u32) -> Option<Load> {
         let window = Window::of(window * WINDOW, |no| writer.awaits(no) && !writer.reading.covers(no))?;
         let id = self.next_id;
@@ -195,24 +218,25 @@ impl Loader {
 }
 
 impl Writer {
-    /// Whether the page is part of the tree and not in memory.
+    /// Returns whether the page is part of the tree and is not in memory.
     fn awaits(&self, no: PageNo) -> bool {
         self.slots.is_live(no) && self.space.place(no) == Place::Nowhere
     }
 
-    /// Copies a checked page into a frame.
+    /// Copies a verified page into a new frame.
     fn install(&mut self, no: PageNo, bytes: &Page) -> Result<(), MapError> {
         if self.frames.room() == 0 {
             return Err(MapError::Full { frame_count_max: self.space.limits().frame_count_max });
         }
         let frame = self.frames.take();
-        // SAFETY: the frame was just taken from the free ones, so nothing refers to it, and the writer is borrowed.
+        // SAFETY: The frame was just allocated, so nothing else refers to it, and the writer is borrowed
+        // exclusively.
         unsafe { self.space.frame_mut(frame) }.copy_from_slice(bytes);
         self.space.put(no, Place::Frame(frame));
         Ok(())
     }
 
-    /// A window was read: the slots that waited for it go on.
+    /// Ends a load and puts the slots that were held back during loads into limbo again.
     fn end_reading(&mut self, id: u64) -> Window {
         let (window, deferred) = self.reading.end(id);
         self.let_go(deferred);
@@ -220,8 +244,9 @@ impl Writer {
     }
 }
 
-/// Faults a window of the mapping in, locks and checks it. Run it on a background thread: it waits for the disk.
-#[must_use = "its pages stay missing until it ran"]
+/// A job that faults in a window of the mapping, locks it in memory and verifies its pages. It waits for the
+/// disk, so run it on a background thread.
+#[must_use = "the pages are not loaded until the job has run"]
 #[derive(Debug)]
 pub struct Populate {
     space: Arc<Space>,
@@ -229,8 +254,8 @@ pub struct Populate {
     id: u64,
 }
 
-/// How a populate ended.
-#[must_use = "its pages stay missing until the loader has it"]
+/// The result of a [`Populate`] job. Pass it to [`Loader::on_populated`].
+#[must_use = "the pages are unavailable until this is passed to the loader"]
 #[derive(Debug)]
 pub struct Populated {
     id: u64,
@@ -244,7 +269,7 @@ enum Residency {
 }
 
 impl Populate {
-    /// Does the work.
+    /// Runs the job, blocking until the pages have been read. Any error is carried in the result.
     pub fn run(self) -> Populated {
         Populated { id: self.id, outcome: self.bring_in() }
     }
@@ -252,29 +277,30 @@ impl Populate {
     fn bring_in(&self) -> Result<Residency, MapError> {
         match self.space.populate(self.window.first(), self.window.span()) {
             Ok(()) => {}
-            Err(Unpopulated::Unlockable) => return Ok(Residency::Unlockable),
-            Err(Unpopulated::Read(error)) => return Err(MapError::unreadable(self.window.first(), &error)),
+            Err(PopulateError::CannotLock) => return Ok(Residency::Unlockable),
+            Err(PopulateError::Read(error)) => return Err(MapError::unreadable(self.window.first(), &error)),
         }
         for no in self.window.pages() {
-            // SAFETY: just populated; the slots of a window being read do not change hands, so nobody writes them.
+            // SAFETY: The page was just populated. A slot is not reused while it is being loaded, so nothing
+            // writes to it.
             layout::check_page(unsafe { self.space.mapped_page(no) }, no)?;
         }
         Ok(Residency::Locked)
     }
 }
 
-/// Some pages of one aligned stretch of 64.
+/// A non-empty subset of 64 consecutive pages, starting at a multiple of 64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Window {
     base: u32,
-    /// Never 0.
+    /// Bit `i` is set if page `base + i` is included. At least one bit is set.
     mask: u64,
 }
 
 impl Window {
-    /// The pages of the stretch from `base` on that `wanted` picks; none if it picks nothing.
-    fn of(base: u32, wanted: impl Fn(PageNo) -> bool) -> Option<Window> {
-        let mask = (0..WINDOW).filter(|i| wanted(PageNo(base + i))).fold(0, |mask, i| mask | 1 << i);
+    /// Returns the pages in the window at `base` that satisfy `include`, or `None` if there are none.
+    fn of(base: u32, include: impl Fn(PageNo) -> bool) -> Option<Window> {
+        let mask = (0..WINDOW).filter(|i| include(PageNo(base + i))).fold(0, |mask, i| mask | 1 << i);
         (mask != 0).then_some(Window { base, mask })
     }
 
@@ -282,7 +308,7 @@ impl Window {
         PageNo(self.base + self.mask.trailing_zeros())
     }
 
-    /// Pages from the first to the last, gaps included.
+    /// Returns the number of pages from the first included page to the last, counting gaps.
     fn span(&self) -> u32 {
         WINDOW - self.mask.leading_zeros() - self.mask.trailing_zeros()
     }
@@ -296,7 +322,7 @@ impl Window {
     }
 }
 
-/// The windows being read, and slots that would be free but for them.
+/// The windows that are being loaded, and the slots that cannot be freed until those loads end.
 #[derive(Debug, Default)]
 pub(super) struct Reading {
     windows: BTreeMap<u64, Window>,
@@ -304,7 +330,7 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    /// Keeps a slot that fell free until the read that covers it ends; false if none does.
+    /// If page `no` is being loaded, holds its slot back until a load ends and returns `true`.
     pub fn defer(&mut self, no: PageNo) -> bool {
         let covered = self.covers(no);
         if covered {
@@ -313,7 +339,7 @@ impl Reading {
         covered
     }
 
-    /// Whether any page of the window that begins with `first` is being read.
+    /// Returns whether any page is being loaded in the window that starts at `first`.
     pub fn is_in_window(&self, first: PageNo) -> bool {
         self.windows.values().any(|window| window.base == first.0)
     }
@@ -330,9 +356,10 @@ impl Reading {
         self.windows.insert(id, window);
     }
 
-    /// Ends a read. The deferred slots go round again; those another read covers come back here.
+    /// Ends a load, returning its window and all deferred slots. Slots that another load still covers will be
+    /// deferred again.
     fn end(&mut self, id: u64) -> (Window, Vec<PageNo>) {
-        let window = self.windows.remove(&id).unwrap_or_else(|| panic!("load {id} is not outstanding"));
+        let window = self.windows.remove(&id).unwrap_or_else(|| panic!("load {id} is not in flight"));
         (window, std::mem::take(&mut self.deferred))
     }
 }
@@ -345,7 +372,7 @@ mod tests {
     use crate::pager::tests::toy::{build, values};
 
     #[test]
-    fn where_memory_may_not_be_locked_pages_are_read_into_frames() {
+    fn pages_are_read_into_frames_when_memory_cannot_be_locked() {
         let mut disk = FileDisk::new("unlockable");
         let mut writer = disk.open().writer;
         let root = build(&mut writer, &[1, 2, 3]);
@@ -355,7 +382,7 @@ mod tests {
         let mut writer = disk.open().writer;
         let mut loader = Loader::new();
         assert_eq!(loader.want(&writer, root), Wanted::Coming);
-        let Some(Load::Populate(populate)) = loader.poll(&mut writer) else { panic!("a populate") };
+        let Some(Load::Populate(populate)) = loader.poll(&mut writer) else { panic!("expected a Populate") };
         let refused = Populated { id: populate.id, outcome: Ok(Residency::Unlockable) };
         loader.on_populated(&mut writer, refused).unwrap();
         assert_eq!(loader.load(&mut writer, &mut disk, root), Ok(Wanted::Ready));

@@ -1,7 +1,8 @@
-//! Whether a file system allows the index to be mapped: what a write puts into a file must show in a mapping of it.
+//! Detects whether the index can be memory-mapped on a given file system.
 //!
-//! True of every local Linux file system; not of some network and FUSE ones. It is asked once, on a scratch file, as
-//! the answer decides how the index is opened.
+//! The pager writes pages with ordinary writes and reads them through a mapping, so writes must be visible in
+//! the mapping. That holds for every local Linux file system, but not for some network and FUSE file systems.
+//! The check runs once, on a scratch file, before the index is opened.
 
 use std::fs::File;
 use std::io;
@@ -11,19 +12,24 @@ use memmap2::MmapOptions;
 
 use super::page::PAGE_SIZE;
 
-/// Writes to `scratch`, a file of the directory in question whose contents do not matter, opened for reading and
-/// writing, and looks whether a mapping shows it. Blocks for a few system calls.
+/// Returns whether writes to `scratch` are visible through a mapping of it.
 ///
-/// Errors: the file could not be written. A refused mapping is an answer: not coherent.
+/// `scratch` must be a disposable file on the file system in question, open for reading and writing. Its
+/// first page is overwritten. The function blocks for a few system calls, and returns `false` if the file
+/// cannot be mapped.
+///
+/// # Errors
+///
+/// Returns an error if the file cannot be written.
 pub fn is_coherent(scratch: &File) -> io::Result<bool> {
     scratch.write_all_at(&[0x11; PAGE_SIZE], 0)?;
-    // SAFETY: the file is a scratch file that nobody but us writes or cuts; the bytes are compared as volatile reads
-    // of single bytes below, so a change between them is no hazard.
+    // SAFETY: No other code writes or truncates the scratch file. The mapping is accessed only through
+    // volatile reads of single bytes, so the write below does not invalidate any reference.
     let Ok(mapping) = (unsafe { MmapOptions::new().len(PAGE_SIZE).map(scratch) }) else {
         return Ok(false);
     };
     let shows = |byte| {
-        // SAFETY: both addresses lie in the mapping, which is one page long and backed by a page of the file.
+        // SAFETY: Both addresses are inside the mapping, which is one page long and backed by the file.
         [0, PAGE_SIZE - 1].iter().all(|at| unsafe { mapping.as_ptr().add(*at).read_volatile() } == byte)
     };
     if !shows(0x11) {
@@ -38,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_system_of_the_tests_is_coherent() {
+    fn temporary_directory_supports_coherent_mappings() {
         let path = std::env::temp_dir().join(format!("kontiki-coherent-{}", std::process::id()));
         let options = File::options().read(true).write(true).create(true).truncate(true).clone();
         let file = options.open(&path).unwrap();

@@ -1,98 +1,83 @@
-//! The index file as checked pages: the only folder with unsafe code.
+//! The pager: manages the pages of the index file, `index.db`, in memory and on disk.
 //!
-//! A copy-on-write tree needs an array of pages of which old versions stay readable while the next one is built.
-//! This module is that array: where each page's bytes are, who may still read them, which slot of the file may be
-//! written, and how one version after the other gets there. It knows nothing of keys: the tree (`mvcc/index`) sees
-//! byte slices through [`page::ReadPages`] and [`page::WritePages`]. The idea of one table entry a page is vmcache's
-//! (Leis and others, SIGMOD 2023); two meta pages are LMDB's and bbolt's. `docs/internals/formats/index.md` has the reasoning.
+//! The index is a copy-on-write B+tree, so old versions of it must stay readable while the next one is built.
+//! The pager tracks where each page is in memory, which readers may still use it, and which parts of the file
+//! may be overwritten. It also writes checkpoints. It knows nothing about keys: the tree (`mvcc/index`)
+//! accesses pages as byte arrays through [`page::ReadPages`] and [`page::WritePages`]. Apart from one system
+//! call in `disk`, all unsafe code of the engine is in this module.
+//!
+//! The page table with one entry per page comes from vmcache (Leis et al., SIGMOD 2023). The two alternating
+//! meta pages come from LMDB and bbolt. `docs/internals/formats/index.md` explains the design.
 //!
 //! ```text
-//!   state core                                     any core            background thread
-//!   Writer ── allocate, page_mut, retire           Reader ── pin       Checkpoint ── poll / run, settle
+//!   replica thread                                 any thread          background thread
+//!   Writer ── allocate, page_mut, retire           Reader ── pin       Checkpoint ── poll / run, map_pages
 //!      │                                              │                Prefault, Populate ── run
 //!      └─ publish ──► epoch (version, root, tag) ◄────┘                     │
 //!                     space (table, mapping, frames) ◄──────────────────────┘
 //! ```
 //!
+//! # Terms
+//!
+//! - A *slot* is a 4 KiB position in the file. The number of a page is the number of its slot.
+//! - A *frame* is 4 KiB of anonymous memory. New pages are created in frames. After a checkpoint they are
+//!   read from a read-only *mapping* of the file, and their frames are reused.
+//! - A *version* is an immutable state of the tree. The [`Writer`] builds the next version as a *batch* of
+//!   changes and then *publishes* it. A [`Reader`] *pins* a version while it reads.
+//! - A page is *retired* when the next version no longer refers to it. It then waits in *limbo* until no
+//!   reader can be using it.
+//! - A [`Checkpoint`] makes one version durable. Its sequence number is called its *generation*.
+//!
 //! # Contract
 //!
-//! - One writer, as many readers as [`Limits::readers_max`]. Nobody waits for anybody: a page that is not in memory
-//!   is a [`page::Miss`], given to the [`Loader`].
-//! - A published page never changes. Its memory is reused when no pinned version and no running checkpoint reaches
-//!   it, its slot when moreover neither durable meta page does.
-//! - Memory is bounded by the caller: [`Writer::evict`] takes clean pages out of it, frames are recycled and never given
-//!   back to the system.
-//! - The caller's part, which no type can check: a page is retired exactly when the next version does not reach it,
-//!   and pages are looked up by numbers found in the pinned version. [`Writer::walk`] checks the first in tests.
-//! - After an error from the disk, or damage, nothing is retried and the process ends.
+//! - There is one writer and up to [`Limits::readers_max`] readers. None of them ever blocks. Accessing a
+//!   page that is not in memory returns a [`page::Miss`], which the caller passes to the [`Loader`].
+//! - A published page never changes. Its memory is reused when no pinned version and no running checkpoint
+//!   refers to it. Its slot is reused when, in addition, neither of the two durable checkpoints refers to it.
+//! - The caller bounds memory use. [`Writer::evict`] removes clean pages from memory so that their frames are
+//!   reused, and [`Writer::trim_memory`] returns surplus frames to the operating system.
+//! - The caller must retire a page exactly when the next version no longer refers to it, and must look up
+//!   only page numbers that it found in a pinned version. The type system cannot enforce either rule. Tests
+//!   verify the first with [`Writer::check_reachability`].
+//! - After an I/O error or corruption, nothing is retried and the process exits.
 //!
-//! # What can go wrong underneath
+//! # Failures
 //!
-//! - *Power loss*: the file is as the last durable checkpoint left it, plus any part of what was written to slots
-//!   that checkpoint does not use. Both metas are read at open; the newest sound one counts.
-//! - *Bit rot*: every page's checksum and number are checked when it is brought in. Damage names file, page, offset.
-//! - *IO error under the mapping*: reads of the file happen inside [`Populate::run`] and [`Checkpoint::settle`],
-//!   where the kernel reports them as errors, and the pages are locked then. Should a page fail all the same, the
-//!   kernel sends SIGBUS: the handler finds the page with [`Locator::page_at`], which is arithmetic only, writes
-//!   file, page and offset as the last line of the log, and the process ends.
-//! - *Truncation*: the file never shrinks while it is open. If a stranger cuts it, locked pages vanish and the next
-//!   touch is SIGBUS as above.
-//! - *A file system where writes do not show in a mapping* (some network and FUSE ones): [`mapping::is_coherent`]
-//!   finds out; the index is opened without a mapping then, all pages in frames.
-
-use std::fmt;
+//! - *Power failure.* The file contains the last durable checkpoint, plus arbitrary parts of writes to slots
+//!   that this checkpoint does not use. At startup both meta pages are read, and the newest intact checkpoint
+//!   is used.
+//! - *Bit rot.* The checksum and number of every page are verified when it is loaded. The error names the
+//!   file, page and offset.
+//! - *I/O errors in the mapping.* The mapping is read from disk only in [`Populate::run`] and
+//!   [`Checkpoint::map_pages`], where the kernel returns errors instead of raising signals, and the pages are
+//!   then locked in memory. If a locked page fails nevertheless, the kernel raises `SIGBUS` and the process
+//!   terminates. A signal handler can use [`Locator::page_at`] to identify the page.
+//! - *Truncation.* The pager never shrinks the file. If another process truncates it, even locked pages
+//!   disappear, and the next access raises `SIGBUS`.
+//! - *Incoherent mappings.* On some network and FUSE file systems, writes are not visible through a mapping.
+//!   [`mapping::is_coherent`] detects this. The index is then opened without a mapping, and all pages are
+//!   kept in frames.
 
 use crate::disk::DiskError;
 use layout::{Flaw, offset_of};
 use page::PageNo;
 
-// Pages as the tree sees them.
-pub mod page;
-
-// The bytes of the file.
-pub mod layout;
-
-// A set of page numbers.
-pub mod bitmap;
-
-// Publication of versions, and who still reads which.
-pub mod epoch;
-
-// Addresses reserved, opened and mapped: the system calls.
-mod range;
-
-// Mapping and frames in one range, and the table that finds pages in them.
-mod space;
-
-// Anonymous memory for pages.
-mod arena;
-
-// Whether a file system allows the mapping.
-pub mod mapping;
-
-// Slots of the file and when they are free.
 mod alloc;
-
-// What waits for the last reader.
-mod limbo;
-
-// The one that builds versions.
-mod writer;
-
-// Those that read them.
-mod reader;
-
-// One version into the file.
+mod arena;
+pub mod bitmap;
 mod checkpoint;
-
-// Pages from the file.
-mod load;
-
-// Clean pages out of memory.
+pub mod epoch;
 mod evict;
-
-// From a file to a writer.
+pub mod layout;
+mod limbo;
+mod load;
+pub mod mapping;
 mod open;
+pub mod page;
+mod range;
+mod reader;
+mod space;
+mod writer;
 
 #[cfg(test)]
 mod tests;
@@ -107,7 +92,7 @@ pub use reader::{Guard, Reader};
 pub use space::Locator;
 pub use writer::{Usage, Walk, Writer};
 
-/// Atomics that loom can replace, for the parts it models.
+/// Atomic types that are replaced by loom's in model-checking builds (`--cfg loom`).
 pub(crate) mod sync {
     #[cfg(loom)]
     pub use loom::sync::atomic::{AtomicU64, Ordering, fence};
@@ -115,97 +100,89 @@ pub(crate) mod sync {
     pub use std::sync::atomic::{AtomicU64, Ordering, fence};
 }
 
-/// Bounds of an index, fixed while it is open. Address space is reserved for all of it, memory is not.
+/// The capacity of an index, which is fixed while it is open.
+///
+/// Address space is reserved for the full capacity, but memory is used only as needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Slots of the file, at most [`layout::SLOT_COUNT_MAX`].
+    /// The maximum number of 4 KiB slots in the file, from 3 to [`layout::SLOT_COUNT_MAX`].
     pub page_count_max: u32,
-    /// Frames of anonymous memory; a multiple of 512.
+    /// The maximum number of 4 KiB frames of anonymous memory. It must be a positive multiple of 512 and at
+    /// most [`layout::SLOT_COUNT_MAX`].
     pub frame_count_max: u32,
-    /// Readers at one time.
+    /// The maximum number of [`Reader`]s that can exist at the same time.
     pub readers_max: usize,
 }
 
 impl Limits {
     fn check(&self) {
         let slots = layout::FIRST_PAGE + 1..=layout::SLOT_COUNT_MAX;
-        assert!(slots.contains(&self.page_count_max), "page_count_max {}", self.page_count_max);
+        assert!(
+            slots.contains(&self.page_count_max),
+            "page_count_max {} is out of range",
+            self.page_count_max
+        );
         let frames = self.frame_count_max;
-        assert!(frames > 0 && frames.is_multiple_of(range::CHUNK_UNITS), "frame_count_max {frames}");
-        assert!(frames <= layout::SLOT_COUNT_MAX, "frame_count_max {frames}");
+        assert!(frames > 0 && frames.is_multiple_of(range::CHUNK_UNITS), "invalid frame_count_max {frames}");
+        assert!(frames <= layout::SLOT_COUNT_MAX, "frame_count_max {frames} is too large");
     }
 }
 
 impl Default for Limits {
-    /// 64 GiB of file and of frames, 64 readers.
+    /// Allows a 64 GiB file, 64 GiB of frames, and 64 readers.
     fn default() -> Limits {
         let pages = layout::SLOT_COUNT_MAX;
         Limits { page_count_max: pages, frame_count_max: pages, readers_max: 64 }
     }
 }
 
-/// Why the index cannot go on. All of them end the process.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// An error that prevents further use of the index. The process must exit.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MapError {
-    /// The disk refused an operation.
+    /// A disk operation failed.
+    #[error(transparent)]
     Disk(DiskError),
-    /// The disk returned something else than was written.
+    /// A page does not contain what was written to it.
+    #[error("index.db is corrupt at page {}, offset {}: {reason}", .page.0, offset_of(*.page))]
     Damaged {
-        /// Which page.
+        /// The number of the corrupt page.
         page: PageNo,
-        /// What is wrong with it.
-        flaw: Flaw,
+        /// The check that the page failed.
+        reason: Flaw,
     },
-    /// The file was written by another version of the server.
+    /// The file has a format that this version of the server does not support.
+    #[error(
+        "index.db has format {found}, but this version of Kontiki supports only format {}; use the version \
+         that wrote it",
+        layout::FORMAT
+    )]
     Format {
-        /// Its format.
+        /// The format version of the file.
         found: u32,
     },
-    /// The file has more pages than the limits allow.
+    /// The file has more pages than [`Limits::page_count_max`] allows.
+    #[error("index.db has {page_count} pages, which exceeds the limit of {page_count_max}")]
     TooLarge {
-        /// Pages of the file.
+        /// The number of pages in the file.
         page_count: u32,
-        /// Pages allowed.
+        /// The maximum number of pages.
         page_count_max: u32,
     },
-    /// No frame is left for a page to be brought in.
+    /// A page cannot be loaded because all frames are in use.
+    #[error("cannot load an index page: all {frame_count_max} page frames are in use")]
     Full {
-        /// Frames allowed.
+        /// The maximum number of frames.
         frame_count_max: u32,
     },
-    /// The system refused memory.
+    /// The operating system could not provide memory or address space. The value is its error message.
+    #[error("cannot allocate memory for the index: {0}")]
     Memory(String),
 }
 
 impl MapError {
-    /// A page of the mapping could not be read.
+    /// Creates the error for a page that could not be read through the mapping.
     fn unreadable(page: PageNo, error: &std::io::Error) -> MapError {
         let context = format!("reading index.db, page {}, offset {}", page.0, offset_of(page));
         MapError::Disk(DiskError::new(context, error))
     }
 }
-
-impl fmt::Display for MapError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            MapError::Disk(error) => error.fmt(f),
-            MapError::Damaged { page, flaw } => {
-                write!(f, "index.db is damaged at page {}, offset {}: {flaw}", page.0, offset_of(*page))
-            }
-            MapError::Format { found } => write!(
-                f,
-                "index.db has format {found}; this version of kontiki reads and writes format {}",
-                layout::FORMAT
-            ),
-            MapError::TooLarge { page_count, page_count_max } => {
-                write!(f, "index.db has {page_count} pages; the limit is {page_count_max}")
-            }
-            MapError::Full { frame_count_max } => {
-                write!(f, "all {frame_count_max} page frames of the index are in use")
-            }
-            MapError::Memory(reason) => write!(f, "no memory for the index: {reason}"),
-        }
-    }
-}
-
-impl std::error::Error for MapError {}

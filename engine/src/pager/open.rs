@@ -1,8 +1,11 @@
-//! From a file to a writer: the newest sound meta page, and the bitmap it names. No page of the tree is read.
+//! Opens the index file at its newest intact checkpoint and creates the [`Writer`].
 //!
-//! Both meta pages are looked at, and the slots of the older one stay held until the next checkpoint is durable, so
-//! that at any time either of the two would open. If the newest does not (its meta page is torn, or its bitmap is
-//! damaged), the older one counts and [`Opened::passed_over`] says why; the log still has everything since.
+//! Only the two meta pages and their bitmap pages are read. Tree pages are loaded later, on demand.
+//!
+//! The slots of the older checkpoint are held until the next checkpoint is durable, so that either of the two
+//! can be opened at any time. If the newer one is unusable, because its meta page is torn or its bitmap is
+//! corrupt, the older one is used and [`OpenedIndex::fallback_reason`] gives the reason. The WAL still
+//! contains all entries since the older checkpoint.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -19,27 +22,34 @@ use crate::disk::{self, Disk, DiskError, Durability, FileName, Op};
 
 use bytes::Bytes;
 
-/// An open index.
+/// The result of opening the index file.
 #[derive(Debug)]
 pub struct Opened {
-    /// Builds the next version. Its published version is that of the checkpoint; the tag is zero until the store,
-    /// which knows its words from the payload, publishes one.
+    /// The writer, whose published version is that of the checkpoint. Its tag is all zeroes until the MVCC
+    /// store, which restores the values from `payload`, publishes a version.
     pub writer: Writer,
-    /// Number of the checkpoint; 0 for a store without a tree, which has no root either.
+    /// The sequence number of the checkpoint. It is 0 for an empty store, which has no root page.
     pub generation: u64,
-    /// What the store gave to that checkpoint.
+    /// The payload that was passed to [`Writer::begin_checkpoint`] for this checkpoint.
     pub payload: Vec<u8>,
-    /// Why the other meta page, although it is or may have been newer, was not taken. Normal after a power cut
-    /// during a checkpoint; worth a warning.
+    /// The reason why the other checkpoint, which was or may have been newer, could not be used. This is
+    /// expected after a power failure during a checkpoint, and should be logged as a warning.
     pub passed_over: Option<MapError>,
 }
 
-/// Opens the index, or creates it.
+/// Opens the index file, creating it if it does not exist. This function blocks on I/O.
 ///
-/// With `mapping`, which opens the same file for reading once it is there, clean pages are found in a mapping of it;
-/// without, they are read into frames. Waits for the disk.
+/// If `mapping` is given, it is called to open the same file for reading, and clean pages are accessed
+/// through a memory mapping of it. Otherwise all pages are read into frames.
 ///
-/// Errors: the disk fails; no checkpoint is sound; the file is of another format or beyond the limits.
+/// # Errors
+///
+/// Returns an error if a disk operation fails, neither checkpoint is intact, the file has an unsupported
+/// format or exceeds `limits`, or address space cannot be reserved.
+///
+/// # Panics
+///
+/// Panics if a field of `limits` is out of range.
 pub fn open(
     disk: &mut dyn Disk,
     mapping: Option<&dyn Fn() -> std::io::Result<File>>,
@@ -48,15 +58,24 @@ pub fn open(
     open_for(disk, mapping, limits, Purpose::GoOn)
 }
 
-/// Opens the index to put another tree in the place of the one that is there: the writer begins without a tree, and
-/// all pages of the checkpoints are kept until others are durable.
+/// Opens the index file in order to replace its tree, as when a snapshot is installed.
 ///
-/// Waits for the disk. Errors as [`open`].
+/// The writer starts without a tree. The pages of the existing checkpoints are preserved until newer
+/// checkpoints replace them. The file is not mapped. This function blocks on I/O.
+///
+/// # Errors
+///
+/// Returns the same errors as [`open`].
 pub fn open_anew(disk: &mut dyn Disk, limits: Limits) -> Result<Opened, MapError> {
     open_for(disk, None, limits, Purpose::BeginAnew)
 }
 
-/// What the store gave to the newest checkpoint, if there is one. Changes nothing; for tools.
+/// Returns the payload of the newest intact checkpoint, or `None` if the file is missing or the store is
+/// empty. The file is not modified, so offline tools can use this.
+///
+/// # Errors
+///
+/// Returns an error if a read fails, neither checkpoint is intact, or the format is unsupported.
 pub fn peek(disk: &mut dyn Disk) -> Result<Option<Vec<u8>>, MapError> {
     let files = disk.list().map_err(MapError::Disk)?;
     let Some((_, len)) = files.into_iter().find(|(name, _)| *name == FileName::Index) else {
@@ -83,14 +102,17 @@ fn open_for(
         Some(chosen) => chosen,
         None => (format(disk)?, None, None),
     };
-    // What was read may be in the page cache only: the process ended after a write and before its sync. Or the sync
-    // failed, and no later one covers that write. What a meta page names was synced before it; so it alone is written again,
-    // the same bytes, while the other one is still there.
+    // The meta page that was just read may exist only in the page cache. The previous process may have exited
+    // before syncing it, or its sync may have failed, in which case no later sync covers that write. Write
+    // the same bytes again and sync them, while the other meta page is still in place. The pages that it
+    // refers to need no rewrite, because they were synced before it was written.
     disk.run(write_meta(&newest.meta)).map_err(MapError::Disk)?;
     disk.run(Op::Sync { file: FileName::Index }).map_err(MapError::Disk)?;
-    // Then the other page as it was found: should the write of a newer one have failed and be on its way to the disk all
-    // the same, it does not come after this. What is no checkpoint to fall back on is erased: pages that it may name are
-    // about to be written, and the next write here, torn by a power cut, could complete what an earlier cut left of it.
+    // Then overwrite the other meta page. A failed write of a newer meta page to that slot could still reach
+    // the disk, and overwriting the slot ensures that it cannot arrive later. If the slot holds a usable
+    // older checkpoint, write it back unchanged. Otherwise erase it. The pages that it refers to are about to
+    // be reused, and a torn write of the next meta page could supply the very sector that this one is
+    // missing.
     let other = PageNo(1 - newest.meta.slot().0);
     let kept = match older {
         Some(_) => meta_page(disk, file_len, other)?,
@@ -123,21 +145,21 @@ fn open_for(
     let refused = |error: std::io::Error| MapError::Memory(error.to_string());
     let mut space = Space::reserve(limits, Publication::new(version, limits.readers_max)).map_err(refused)?;
     if let Some(open_file) = mapping {
-        let unopened = |error| MapError::Disk(DiskError::new("opening index.db for its mapping", &error));
+        let unopened = |error| MapError::Disk(DiskError::new("open index.db for mapping", &error));
         space.map_file(&open_file().map_err(unopened)?).map_err(refused)?;
     }
     let writer = Writer::new(Arc::new(space), slots, version, generation);
     Ok(Opened { writer, generation, payload, passed_over })
 }
 
-/// A checkpoint of the file, as far as opening needs it.
+/// A checkpoint whose meta page and bitmap have been read and verified.
 #[derive(Debug)]
 struct Candidate {
     meta: Meta,
     in_use: Bitmap,
 }
 
-/// Length of the file, which exists afterwards.
+/// Creates the index file if it does not exist, and returns its length in bytes.
 fn find_or_create(disk: &mut dyn Disk) -> Result<u64, MapError> {
     let files = disk.list().map_err(MapError::Disk)?;
     if let Some((_, len)) = files.iter().find(|(name, _)| *name == FileName::Index) {
@@ -148,10 +170,11 @@ fn find_or_create(disk: &mut dyn Disk) -> Result<u64, MapError> {
     Ok(len)
 }
 
-/// The checkpoint to go on from, the one before it if it is sound too, and why one was passed over.
+/// The checkpoint to use, its predecessor if that is also intact, and the reason why a checkpoint was
+/// rejected, if one was.
 type Chosen = (Candidate, Option<Candidate>, Option<MapError>);
 
-/// None in a file that was never written to.
+/// Reads both checkpoints and selects the newest intact one. Returns `None` if no meta page was ever written.
 fn choose(disk: &mut dyn Disk, file_len: u64) -> Result<Option<Chosen>, MapError> {
     let pages = [meta_page(disk, file_len, PageNo(0))?, meta_page(disk, file_len, PageNo(1))?];
     if pages.iter().all(|page| **page == [0; PAGE_SIZE]) {
@@ -163,7 +186,7 @@ fn choose(disk: &mut dyn Disk, file_len: u64) -> Result<Option<Chosen>, MapError
         match Meta::decode(slot, &page) {
             Ok(meta) => metas.push(meta),
             Err(error @ MapError::Format { .. }) => return Err(error),
-            // Slot 1 is empty until the first checkpoint.
+            // Slot 1 stays empty until the first checkpoint is written.
             Err(_) if slot.0 == 1 && *page == [0; PAGE_SIZE] => {}
             Err(error) => refusal = Some(error),
         }
@@ -171,7 +194,7 @@ fn choose(disk: &mut dyn Disk, file_len: u64) -> Result<Option<Chosen>, MapError
     metas.sort_by_key(|meta| std::cmp::Reverse(meta.generation));
     let mut sound: Vec<Candidate> = Vec::new();
     for meta in metas {
-        match in_use(disk, file_len, &meta) {
+        match read_bitmap(disk, file_len, &meta) {
             Ok(in_use) => sound.push(Candidate { meta, in_use }),
             Err(error @ MapError::Disk(_)) => return Err(error),
             Err(error) => refusal = refusal.or(Some(error)),
@@ -179,14 +202,16 @@ fn choose(disk: &mut dyn Disk, file_len: u64) -> Result<Option<Chosen>, MapError
     }
     let mut sound = sound.into_iter();
     let Some(newest) = sound.next() else {
-        return Err(refusal.unwrap_or(MapError::Damaged { page: PageNo(0), flaw: Flaw::Unwritten }));
+        return Err(refusal.unwrap_or(MapError::Damaged { page: PageNo(0), reason: Flaw::Unwritten }));
     };
     let older = sound.next().filter(|older| older.meta.generation + 1 == newest.meta.generation);
     Ok(Some((newest, older, refusal)))
 }
 
-/// Writes generation 0: the store without a tree. Its bytes but zeroes fit into 512, so it is there whole or not at
-/// all, and a creation that a power cut interrupts starts over.
+/// Initializes a new file with generation 0, the empty store.
+///
+/// All nonzero bytes of this meta page are in one sector, so the write is atomic. If power fails first, the
+/// next startup initializes the file again.
 fn format(disk: &mut dyn Disk) -> Result<Candidate, MapError> {
     let meta = Meta::empty();
     disk.run(write_meta(&meta)).map_err(MapError::Disk)?;
@@ -206,11 +231,11 @@ fn write_page(slot: PageNo, page: &[u8; PAGE_SIZE]) -> Op {
     Op::Write { file: FileName::Index, offset: offset_of(slot), data, durability: Durability::Cached }
 }
 
-/// The slots the checkpoint uses, from its bitmap pages.
-fn in_use(disk: &mut dyn Disk, file_len: u64, meta: &Meta) -> Result<Bitmap, MapError> {
+/// Reads and verifies the bitmap of the slots that a checkpoint uses.
+fn read_bitmap(disk: &mut dyn Disk, file_len: u64, meta: &Meta) -> Result<Bitmap, MapError> {
     let mut bits = Bitmap::default();
     for (index, no) in meta.bitmap_pages.iter().enumerate() {
-        let page = page(disk, file_len, *no)?;
+        let page = read_page(disk, file_len, *no)?;
         check_page(&page, *no)?;
         decode_bitmap_page(&page, index, &mut bits);
     }
@@ -218,30 +243,30 @@ fn in_use(disk: &mut dyn Disk, file_len: u64, meta: &Meta) -> Result<Bitmap, Map
         bits.set(slot);
     }
     let first_bitmap = meta.bitmap_pages.first().copied().unwrap_or(meta.slot());
-    let impossible = MapError::Damaged { page: first_bitmap, flaw: Flaw::Bounds };
+    let impossible = MapError::Damaged { page: first_bitmap, reason: Flaw::Bounds };
     let beyond = bits.next_from(meta.page_count).is_some();
     if beyond || !meta.bitmap_pages.iter().chain(&meta.root).all(|no| bits.get(no.0)) {
         return Err(impossible);
     }
-    // Pages in use were all written, so the file reaches beyond the last one.
+    // Every page in use has been written, so all of them must be within the file.
     let slots_in_file = (file_len / PAGE_SIZE as u64).min(u64::from(u32::MAX)) as u32;
     match bits.next_from(slots_in_file.max(FIRST_PAGE)) {
-        Some(no) => Err(MapError::Damaged { page: PageNo(no), flaw: Flaw::Unwritten }),
+        Some(no) => Err(MapError::Damaged { page: PageNo(no), reason: Flaw::Unwritten }),
         None => Ok(bits),
     }
 }
 
-/// A meta page; zeroes where the file ends before it.
+/// Reads the raw meta page in `slot`. Returns zeroes if the file is too short to contain it.
 fn meta_page(disk: &mut dyn Disk, file_len: u64, slot: PageNo) -> Result<Box<Page>, MapError> {
-    match page(disk, file_len, slot) {
+    match read_page(disk, file_len, slot) {
         Err(MapError::Damaged { .. }) => Ok(Box::new([0; PAGE_SIZE])),
         other => other,
     }
 }
 
-fn page(disk: &mut dyn Disk, file_len: u64, no: PageNo) -> Result<Box<Page>, MapError> {
+fn read_page(disk: &mut dyn Disk, file_len: u64, no: PageNo) -> Result<Box<Page>, MapError> {
     if offset_of(no) + PAGE_SIZE as u64 > file_len {
-        return Err(MapError::Damaged { page: no, flaw: Flaw::Unwritten });
+        return Err(MapError::Damaged { page: no, reason: Flaw::Unwritten });
     }
     let data = disk::read(disk, FileName::Index, offset_of(no), PAGE_SIZE).map_err(MapError::Disk)?;
     let mut page = Box::new([0; PAGE_SIZE]);

@@ -1,46 +1,64 @@
-//! Pages as the tree sees them: numbers, bytes, and the rule that a page not in memory is a [`Miss`].
+//! The interface through which the B+tree accesses pages.
 //!
-//! The traits are the wall between the copy-on-write tree (`mvcc/index`, safe code over byte slices, run under
-//! Miri with a plain vector of pages behind it) and the page memory of this folder.
+//! The copy-on-write tree in `mvcc/index` is safe code that operates on byte arrays. It depends only on the
+//! [`ReadPages`] and [`WritePages`] traits, so its tests, including those run under Miri, can use a plain
+//! vector of pages instead of the pager. Access never blocks: a page that is not in memory yields a [`Miss`].
 
-/// Bytes of a page; also the unit of the index file.
+/// The size of a page, in memory and in the index file, in bytes.
 pub const PAGE_SIZE: usize = 4096;
 
-/// Bytes at the start of every page that belong to `map` (checksum, number, generation); the tree starts after them.
+/// The number of bytes at the start of every page that the pager reserves for the checksum, the page number
+/// and the version that created the page. The tree's data follows them.
 pub const PAGE_HEADER: usize = 16;
 
-/// A page's bytes.
+/// The contents of a page.
 pub type Page = [u8; PAGE_SIZE];
 
-/// Number of a page: its slot in the index file. 0 and 1 are the meta pages, so a tree page is at least 2.
+/// A page number, which is the page's position in the index file. Pages 0 and 1 are the meta pages, so a tree
+/// page has a number of at least 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PageNo(pub u32);
 
-/// The page is not in memory. The caller gives up, has it brought in, and starts over; nothing was changed.
+/// The error returned when a page is not in memory.
+///
+/// The operation has changed nothing. The caller should have the page loaded and then start again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Miss {
-    /// The page to bring in.
+    /// The page that must be loaded.
     pub page: PageNo,
 }
 
-/// Read access to the pages of one tree version.
+/// Read access to the pages of one version of the tree.
 pub trait ReadPages {
-    /// The page's bytes, or [`Miss`]. Never blocks.
+    /// Returns the contents of page `no`. Never blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Miss`] if the page is not in memory.
     fn page(&self, no: PageNo) -> Result<&Page, Miss>;
 }
 
-/// Write access: the next version of the tree, built page by page next to the published one.
+/// Write access for building the next version of the tree alongside the published one.
+///
+/// The changes between two publications form a *batch*. Pages allocated in the current batch are *private*:
+/// no reader can see them, so they may be modified in place.
 pub trait WritePages: ReadPages {
-    /// A new zeroed page, private to the current batch.
+    /// Allocates a zero-filled page that is private to the current batch.
     fn allocate(&mut self) -> PageNo;
 
-    /// Whether the page was allocated in the current batch and may be changed in place.
+    /// Returns whether the page was allocated in the current batch and may be modified in place.
     fn is_private(&self, no: PageNo) -> bool;
 
-    /// The bytes of a private page; any other page is our mistake and panics.
+    /// Returns the contents of a private page for modification.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the page is not private.
     fn page_mut(&mut self, no: PageNo) -> &mut Page;
 
-    /// The page is not part of the version being built. A private page is free at once; a published one when no
-    /// reader and no durable version needs it.
+    /// Removes the page from the version being built.
+    ///
+    /// A private page is freed immediately. A published page is freed once no reader and no durable
+    /// checkpoint needs it.
     fn retire(&mut self, no: PageNo);
 }

@@ -1,7 +1,8 @@
-//! A reserved range of addresses, in units of a page: the system calls behind it.
+//! A reserved range of virtual addresses, and the system calls that manage it.
 //!
-//! The range is reserved without access rights, which costs nothing, and opened chunk by chunk; a file is placed over
-//! its first part. Under Miri it is an ordinary allocation, so everything but the mapping of a file runs there.
+//! The range is divided into *units* of one page. It is reserved without access permissions, which uses no
+//! memory, and is made accessible one chunk at a time. The index file can be mapped over its first part.
+//! Under Miri the range is an ordinary allocation, so everything except mapping a file can be tested there.
 
 use std::ptr::NonNull;
 
@@ -9,34 +10,39 @@ use bytes::Bytes;
 
 use super::page::PAGE_SIZE;
 
-/// Units opened at a time: 2 MiB, a huge page where the system grants one. The range starts on such a boundary.
+/// The number of units in a chunk. A chunk is 2 MiB, so that it can be backed by a huge page. The range is
+/// aligned to a chunk.
 pub(super) const CHUNK_UNITS: u32 = 512;
 
-/// Why pages of the mapping are not resident.
+/// The reason why pages of the mapping could not be made resident.
 #[derive(Debug)]
-pub(super) enum Unpopulated {
+pub(super) enum PopulateError {
     /// The file could not be read.
     Read(std::io::Error),
-    /// The memory may not be locked (RLIMIT_MEMLOCK, or too many mappings), or the kernel is too old to populate.
-    Unlockable,
+    /// The memory cannot be locked (because of `RLIMIT_MEMLOCK` or the limit on the number of mappings), or
+    /// the kernel does not support `MADV_POPULATE_READ`.
+    CannotLock,
 }
 
-/// Frees a long buffer so that the system has its memory, not only the allocator, which keeps what lies between things in use.
-/// One that somebody else has too is just dropped.
+/// Frees a large buffer and returns its memory to the operating system.
+///
+/// An ordinary drop returns the memory only to the allocator, which retains free space between live
+/// allocations. A buffer that has other references is simply dropped.
 pub fn give_back(buffer: Bytes) {
     let Ok(mut buffer) = buffer.try_into_mut() else { return };
     let unit = rustix::param::page_size();
     let skip = buffer.as_ptr().align_offset(unit).min(buffer.len());
     let pages = &mut buffer[skip..];
     if !cfg!(miri) {
-        // SAFETY: whole pages of a buffer that is ours alone; it is as if zeroes were written to them.
+        // SAFETY: The range consists of whole pages inside a buffer that this function owns exclusively. The
+        // effect is the same as writing zeroes to them.
         unsafe { libc::madvise(pages.as_mut_ptr().cast(), pages.len() / unit * unit, libc::MADV_DONTNEED) };
     }
 }
 
-/// A reserved range of addresses.
+/// A reserved range of virtual addresses, which is unmapped on drop.
 #[derive(Debug)]
-pub(super) struct Range {
+pub(super) struct ReservedRange {
     base: NonNull<u8>,
     units: usize,
     #[cfg(not(miri))]
@@ -45,61 +51,63 @@ pub(super) struct Range {
     reserved: usize,
 }
 
-// SAFETY: the range is plain memory; who reads and writes which part of it when is settled by the duties of the
-// unsafe functions of `Space`, which hold across threads.
-unsafe impl Send for Range {}
-// SAFETY: as for Send; all methods take `&self` and are system calls or address arithmetic.
-unsafe impl Sync for Range {}
+// SAFETY: The range is plain memory. Access to its contents is governed by the safety requirements of the
+// unsafe functions of `AddressSpace`, which apply across threads.
+unsafe impl Send for ReservedRange {}
+// SAFETY: The reasoning for `Send` applies, and all methods only make system calls or compute addresses.
+unsafe impl Sync for ReservedRange {}
 
 #[cfg(not(miri))]
 const CHUNK_BYTES: usize = CHUNK_UNITS as usize * PAGE_SIZE;
 
-impl Range {
-    /// Address of the first unit.
+impl ReservedRange {
+    /// Returns the address of the first unit.
     pub fn start(&self) -> usize {
         self.base.as_ptr() as usize
     }
 
-    /// Address of a unit.
+    /// Returns a pointer to the given unit.
     ///
     /// # Safety
     ///
-    /// - `unit` is inside the range.
+    /// `unit` must be inside the range.
     pub unsafe fn unit(&self, unit: u32) -> NonNull<u8> {
-        debug_assert!((unit as usize) < self.units, "unit {unit} is beyond {} units", self.units);
-        // SAFETY: inside the range by the caller's duty, so the sum stays inside the one reservation.
+        debug_assert!((unit as usize) < self.units, "unit {unit} is outside a range of {} units", self.units);
+        // SAFETY: The caller guarantees that the unit is inside the range, so the result stays within the
+        // same reservation.
         unsafe { self.base.add(unit as usize * PAGE_SIZE) }
     }
 }
 
 #[cfg(not(miri))]
-impl Range {
-    /// Reserves `units`, none of which may be touched yet.
-    pub fn reserve(units: usize) -> std::io::Result<Range> {
+impl ReservedRange {
+    /// Reserves address space for `units` pages. None of them is accessible yet.
+    pub fn reserve(units: usize) -> std::io::Result<ReservedRange> {
         let reserved = units * PAGE_SIZE + CHUNK_BYTES;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        // SAFETY: a fresh anonymous mapping at an address of the kernel's choice touches nothing that exists.
+        // SAFETY: A new anonymous mapping at an address chosen by the kernel does not affect existing memory.
         let address = unsafe { libc::mmap(std::ptr::null_mut(), reserved, libc::PROT_NONE, flags, -1, 0) };
         if address == libc::MAP_FAILED {
             return Err(std::io::Error::last_os_error());
         }
         let reservation = NonNull::new(address.cast::<u8>()).expect("the kernel never places a mapping at 0");
         let skip = reservation.as_ptr().align_offset(CHUNK_BYTES);
-        assert!(skip < CHUNK_BYTES, "alignment skips {skip} bytes");
-        // SAFETY: `skip` is below the CHUNK_BYTES by which the reservation is longer than the range.
+        assert!(skip < CHUNK_BYTES, "invalid alignment offset {skip}");
+        // SAFETY: The reservation is `CHUNK_BYTES` longer than the range, and `skip` is less than that.
         let base = unsafe { reservation.add(skip) };
-        Ok(Range { base, units, reservation, reserved })
+        Ok(ReservedRange { base, units, reservation, reserved })
     }
 
-    /// Opens units for reading and writing and faults them in.
-    pub fn open(&self, first: u32, count: u32) -> std::io::Result<()> {
-        let (start, len) = self.stretch(first, count);
-        // SAFETY: the units lie inside our own reservation, and giving them rights changes no bytes.
+    /// Makes units readable and writable, and faults in their memory.
+    pub fn prefault(&self, first: u32, count: u32) -> std::io::Result<()> {
+        let (start, len) = self.address_and_len(first, count);
+        // SAFETY: The units are inside the reservation, and granting access does not change their contents.
         if unsafe { libc::mprotect(start, len, libc::PROT_READ | libc::PROT_WRITE) } != 0 {
             return Err(std::io::Error::last_os_error());
         }
-        // Both are advice: on an older kernel or without huge pages the first touch pays.
-        // SAFETY: as above; neither call changes bytes, it only backs untouched zeroes with memory.
+        // Both calls are only advice. If the kernel does not support them, pages are faulted in on first
+        // access.
+        // SAFETY: The units are inside the reservation, and neither call changes their contents.
         unsafe {
             libc::madvise(start, len, libc::MADV_HUGEPAGE);
             libc::madvise(start, len, libc::MADV_POPULATE_WRITE);
@@ -107,114 +115,119 @@ impl Range {
         Ok(())
     }
 
-    /// Lets the system have the memory of open units.
+    /// Returns the memory of prefaulted units to the operating system.
     ///
     /// # Safety
     ///
-    /// - Nobody reads or writes them: they become zeroes.
-    pub unsafe fn close(&self, first: u32, count: u32) {
-        let (start, len) = self.stretch(first, count);
-        // SAFETY: the units lie inside our own reservation, and are unused by the caller's duty.
+    /// The units must not be in use, because their contents are replaced by zeroes.
+    pub unsafe fn release(&self, first: u32, count: u32) {
+        let (start, len) = self.address_and_len(first, count);
+        // SAFETY: The units are inside the reservation, and the caller guarantees that they are not in use.
         unsafe { libc::madvise(start, len, libc::MADV_DONTNEED) };
     }
 
-    /// Places a read-only mapping of the file over the first `units`, whatever its length.
+    /// Maps `file` read-only over the first `units` units. The mapping may be longer than the file.
     pub fn map_file(&self, file: &std::fs::File, units: usize) -> std::io::Result<()> {
         use std::os::fd::AsRawFd;
         let len = units * PAGE_SIZE;
         let flags = libc::MAP_SHARED | libc::MAP_FIXED | libc::MAP_NORESERVE;
         let start = self.base.as_ptr().cast();
-        // SAFETY: replaces the first part of our own reservation, where nothing is in use yet; the range is longer
-        // than `len`, and `file` stays open for the duration of the call, which is all the kernel needs.
+        // SAFETY: The mapping replaces the first part of the reservation, which is longer than `len` and not
+        // yet in use. The kernel needs `file` to be open only during the call.
         let address = unsafe { libc::mmap(start, len, libc::PROT_READ, flags, file.as_raw_fd(), 0) };
         if address == libc::MAP_FAILED {
             return Err(std::io::Error::last_os_error());
         }
-        // SAFETY: advice on our own mapping. Random: a populate brings in what it names and nothing around it.
+        // SAFETY: This is advice about the mapping just created. It disables readahead, so that `populate`
+        // loads only the requested pages.
         unsafe { libc::madvise(start, len, libc::MADV_RANDOM) };
         Ok(())
     }
 
-    /// Faults in mapped units and locks them.
-    pub fn populate(&self, first: u32, count: u32) -> Result<(), Unpopulated> {
-        let (start, len) = self.stretch(first, count);
-        // Random access is advised, so populating alone would read page by page: ask for the whole stretch first.
-        // SAFETY: the units lie in our own mapping; reading ahead, populating and locking change no bytes.
+    /// Faults in units of the file mapping and locks them in memory.
+    pub fn populate(&self, first: u32, count: u32) -> Result<(), PopulateError> {
+        let (start, len) = self.address_and_len(first, count);
+        // Readahead is disabled, so populating alone would read one page at a time. Request the whole range
+        // first.
+        // SAFETY: The units are inside the mapping, and neither call changes their contents.
         let outcome = unsafe {
             libc::madvise(start, len, libc::MADV_WILLNEED);
             libc::madvise(start, len, libc::MADV_POPULATE_READ)
         };
         if outcome != 0 {
             let error = std::io::Error::last_os_error();
-            // Linux before 5.14 does not know the advice.
+            // Linux before 5.14 does not support `MADV_POPULATE_READ`.
             let unknown = error.raw_os_error() == Some(libc::EINVAL);
-            return Err(if unknown { Unpopulated::Unlockable } else { Unpopulated::Read(error) });
+            return Err(if unknown { PopulateError::CannotLock } else { PopulateError::Read(error) });
         }
-        // SAFETY: as above.
+        // SAFETY: The units are inside the mapping, and locking does not change their contents.
         if unsafe { libc::mlock(start, len) } != 0 {
-            return Err(Unpopulated::Unlockable);
+            return Err(PopulateError::CannotLock);
         }
         Ok(())
     }
 
-    /// Unlocks mapped units and lets the system have their memory.
+    /// Unlocks units of the file mapping and releases their memory.
     pub fn depopulate(&self, first: u32, count: u32) {
-        let (start, len) = self.stretch(first, count);
-        // SAFETY: the units lie in our own mapping of a file, which is read-only: unlocking and dropping its pages
-        // changes no bytes, the next touch reads them again.
+        let (start, len) = self.address_and_len(first, count);
+        // SAFETY: The units are inside the read-only file mapping. Unlocking and dropping them does not
+        // change their contents, because the next access reads them from the file again.
         unsafe {
             libc::munlock(start, len);
             libc::madvise(start, len, libc::MADV_DONTNEED);
         }
     }
 
-    /// Lets the system have the memory of mapped units without unlocking their addresses, which would split its record of the
-    /// mapping. Linux before 5.18 does not know how, and they stay.
-    pub fn vacate(&self, first: u32, count: u32) {
-        let (start, len) = self.stretch(first, count);
-        // SAFETY: the units lie in our own mapping of a file, which is read-only: the next touch reads them again.
+    /// Releases the memory of units of the file mapping without unlocking their addresses, which would split
+    /// the kernel's record of the mapping. This has no effect before Linux 5.18.
+    pub fn release_locked(&self, first: u32, count: u32) {
+        let (start, len) = self.address_and_len(first, count);
+        // SAFETY: The units are inside the read-only file mapping, so the next access reads them from the
+        // file again.
         unsafe { libc::madvise(start, len, libc::MADV_DONTNEED_LOCKED) };
     }
 
-    /// Address and length in bytes of some units, for a system call.
-    fn stretch(&self, first: u32, count: u32) -> (*mut libc::c_void, usize) {
+    /// Returns the address and the length in bytes of `count` units starting at `first`.
+    fn address_and_len(&self, first: u32, count: u32) -> (*mut libc::c_void, usize) {
         assert!(
             first as usize + count as usize <= self.units,
-            "{count} units from {first} are beyond the range"
+            "{count} units starting at {first} exceed the range"
         );
-        // SAFETY: inside the range, as just asserted.
+        // SAFETY: The assertion above ensures that the unit is inside the range.
         (unsafe { self.unit(first) }.as_ptr().cast(), count as usize * PAGE_SIZE)
     }
 }
 
 #[cfg(not(miri))]
-impl Drop for Range {
+impl Drop for ReservedRange {
     fn drop(&mut self) {
-        // SAFETY: unmaps exactly what `reserve` mapped; the last owner is gone, so no reference into it is left.
+        // SAFETY: This unmaps exactly what `reserve` mapped. The range is being dropped, so no references
+        // into it remain.
         let outcome = unsafe { libc::munmap(self.reservation.as_ptr().cast(), self.reserved) };
-        debug_assert_eq!(outcome, 0, "unmapping our own range failed");
+        debug_assert_eq!(outcome, 0, "cannot unmap the reserved range");
     }
 }
 
 #[cfg(miri)]
-impl Range {
+impl ReservedRange {
     fn layout(units: usize) -> std::alloc::Layout {
         std::alloc::Layout::from_size_align(units * PAGE_SIZE, PAGE_SIZE).expect("test limits are small")
     }
 
-    pub fn reserve(units: usize) -> std::io::Result<Range> {
-        // SAFETY: limits are checked to be above zero.
-        let base = NonNull::new(unsafe { std::alloc::alloc_zeroed(Range::layout(units)) }).expect("memory");
-        Ok(Range { base, units })
+    pub fn reserve(units: usize) -> std::io::Result<ReservedRange> {
+        // SAFETY: The size is not zero, because `Limits::check` rejects zero limits.
+        let base =
+            NonNull::new(unsafe { std::alloc::alloc_zeroed(ReservedRange::layout(units)) }).expect("memory");
+        Ok(ReservedRange { base, units })
     }
 
-    pub fn open(&self, _: u32, _: u32) -> std::io::Result<()> {
+    pub fn prefault(&self, _: u32, _: u32) -> std::io::Result<()> {
         Ok(())
     }
 
-    pub unsafe fn close(&self, _: u32, _: u32) {}
+    pub unsafe fn release(&self, _: u32, _: u32) {}
 
-    pub fn vacate(&self, _: u32, _: u32) {
+    pub fn release_locked(&self, _: u32, _: u32) {
         unreachable!("nothing can be mapped under Miri")
     }
 
@@ -222,7 +235,7 @@ impl Range {
         Err(std::io::ErrorKind::Unsupported.into())
     }
 
-    pub fn populate(&self, _: u32, _: u32) -> Result<(), Unpopulated> {
+    pub fn populate(&self, _: u32, _: u32) -> Result<(), PopulateError> {
         unreachable!("nothing can be mapped under Miri")
     }
 
@@ -232,9 +245,9 @@ impl Range {
 }
 
 #[cfg(miri)]
-impl Drop for Range {
+impl Drop for ReservedRange {
     fn drop(&mut self) {
-        // SAFETY: the pointer came from `alloc_zeroed` with the same layout.
-        unsafe { std::alloc::dealloc(self.base.as_ptr(), Range::layout(self.units)) }
+        // SAFETY: The pointer was returned by `alloc_zeroed` for the same layout.
+        unsafe { std::alloc::dealloc(self.base.as_ptr(), ReservedRange::layout(self.units)) }
     }
 }

@@ -1,4 +1,4 @@
-//! Reading published versions from any core.
+//! Lock-free read access to published versions of the tree, from any thread.
 
 use std::cell::Cell;
 use std::fmt;
@@ -8,33 +8,40 @@ use super::epoch::Version;
 use super::page::{Miss, Page, PageNo, ReadPages};
 use super::space::Space;
 
-/// A reader of published versions. Clone one for each core; there are at most `Limits::readers_max`.
+/// A handle for reading published versions of the tree. Each thread needs its own clone.
+///
+/// At most [`Limits::readers_max`](super::Limits::readers_max) readers can exist at once, and cloning beyond
+/// that limit panics.
 pub struct Reader {
     space: Arc<Space>,
     slot: usize,
-    /// Guards alive: the first one pins, the last one unpins.
+    /// The number of live guards. The first guard pins a version, and dropping the last one unpins it.
     guards: Cell<u32>,
 }
 
 impl Reader {
-    /// A reader of its own slot; panics when all are taken, as their number is known at start.
+    /// Registers a new reader. Panics if the limit is reached, since the number of readers is known at
+    /// startup.
     pub(super) fn new(space: Arc<Space>) -> Reader {
         let readers_max = space.limits().readers_max;
         let slot = space.publication.register();
-        let slot = slot.unwrap_or_else(|| panic!("more than {readers_max} readers of the index"));
+        let slot = slot.unwrap_or_else(|| panic!("the index allows at most {readers_max} readers"));
         Reader { space, slot, guards: Cell::new(0) }
     }
 
-    /// The newest version, for its words: it is not pinned, and its pages may be gone.
+    /// Returns the newest version without pinning it. Only its number and tag may be used, because its pages
+    /// can be reused at any time.
     pub fn newest(&self) -> Version {
         self.space.publication.newest()
     }
 
-    /// Pins the newest version for as long as the guard lives.
+    /// Pins the newest version until the guard is dropped.
     ///
-    /// While it lives no page retired since is used again, so keep it for one synchronous slice (about a
-    /// millisecond), **never across an await**. A guard taken while another of the same reader lives sees a version
-    /// at least as new, and the older one decides what is kept.
+    /// While the guard exists, no page retired after the pin can be reused. Hold it for one synchronous piece
+    /// of work of about a millisecond, and **never across an `await`**.
+    ///
+    /// Guards may be nested. The inner guard sees the same version or a newer one, and the pin of the first
+    /// guard stays in effect until all of them are dropped.
     pub fn pin(&self) -> Guard<'_> {
         let guards = self.guards.get();
         let version =
@@ -52,7 +59,7 @@ impl Clone for Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        debug_assert_eq!(self.guards.get(), 0, "guards borrow the reader");
+        debug_assert_eq!(self.guards.get(), 0, "a guard outlived its reader");
         self.space.publication.deregister(self.slot);
     }
 }
@@ -63,7 +70,7 @@ impl fmt::Debug for Reader {
     }
 }
 
-/// A pinned version.
+/// A pinned version of the tree, whose pages can be read through [`ReadPages`].
 #[derive(Debug)]
 pub struct Guard<'a> {
     reader: &'a Reader,
@@ -71,22 +78,24 @@ pub struct Guard<'a> {
 }
 
 impl Guard<'_> {
-    /// Number, root and the store's words, all of one publication.
+    /// Returns the number, root and tag of the pinned version.
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// Root of the pinned version; none in a store that never had a tree.
+    /// Returns the root page of the pinned version, or `None` if no tree has been published yet.
     pub fn root(&self) -> Option<PageNo> {
         self.version.root
     }
 }
 
 impl ReadPages for Guard<'_> {
-    /// `no` is the root of this version or a number found in one of its pages: only those are pinned.
+    /// Returns page `no`, which must be the root of the pinned version or be referenced by one of its pages.
+    /// The pin protects no other pages.
     fn page(&self, no: PageNo) -> Result<&Page, Miss> {
-        // SAFETY: the page belongs to the pinned version. Until this guard, which the answer borrows, is dropped the
-        // writer neither changes published pages nor hands out their memory, nor does a checkpoint write their slot.
+        // SAFETY: The page belongs to the pinned version, and the result borrows this guard. Until the guard
+        // is dropped, the writer neither modifies the page nor reuses its memory, and no checkpoint
+        // overwrites its slot.
         unsafe { self.reader.space.page(no) }.ok_or(Miss { page: no })
     }
 }

@@ -1,4 +1,4 @@
-//! The address space of the pages: one reserved range, and a table that says where in it each page's bytes are.
+//! The address space that holds all resident pages, and the page table that locates them in it.
 //!
 //! ```text
 //!  base                          first_frame                              end
@@ -9,46 +9,49 @@
 //!  In the mapping page `no` is unit `no`; frame `f` is unit `first_frame + f`.
 //! ```
 //!
-//! The top bit of an entry marks a page *cold*: the next one to be evicted unless a visit clears the bit first.
+//! The top bit of a table entry marks the page as *cold*. A cold page will be evicted unless an access clears
+//! the bit first.
 //!
-//! So a page is found by one load and one addition, without asking which kind of memory it is in; one comparison tells
-//! apart the two rare cases, nowhere and cold. There is no second bitmap for "known resident in the mapping": a table
-//! entry points into the mapping only after the page was populated, locked and checked, and is 0 until then.
+//! Finding a page takes one load and one addition, whether it is in the mapping or in a frame. A single
+//! comparison detects both rare cases, a page that is not resident and a page that is cold. No separate
+//! bitmap tracks residency in the mapping: an entry points into the mapping only after the page has been
+//! populated, locked and verified.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::Limits;
 use super::epoch::Publication;
 use super::page::{PAGE_SIZE, Page, PageNo};
-use super::range::{CHUNK_UNITS, Range, Unpopulated};
+use super::range::{CHUNK_UNITS, PopulateError, ReservedRange};
 
-/// Index of a frame.
+/// The index of a frame, which is one page of anonymous memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Frame(pub u32);
 
-/// Where a page's bytes are.
+/// The location of a page in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// Not in memory.
+    /// The page is not in memory.
     Nowhere,
-    /// In the mapping of the file, known resident and checked.
+    /// The page is in the file mapping, and has been locked and verified.
     Mapped,
-    /// In a frame.
+    /// The page is in this frame.
     Frame(Frame),
 }
 
-/// What the writer, the readers and the background work share.
+/// The memory and page table shared by the writer, the readers and background jobs.
 #[derive(Debug)]
 pub(super) struct Space {
-    range: Range,
-    /// Index: page number. Written by the writer alone.
+    range: ReservedRange,
+    /// The page table, indexed by page number. Readers only clear the cold bit; all other changes are made by
+    /// the writer.
     table: Box<[AtomicU32]>,
-    /// First unit after the mapping.
+    /// The unit of frame 0, which follows the file mapping.
     first_frame: u32,
     limits: Limits,
-    /// Whether the file is mapped.
+    /// Whether the file has been mapped.
     mapped: bool,
-    /// Pages that are somewhere. Changed by the writer alone.
+    /// The number of pages in memory. Only the writer changes it.
     resident: AtomicU32,
     pub publication: Publication,
 }
@@ -56,17 +59,17 @@ pub(super) struct Space {
 const NOWHERE: u32 = 0;
 const COLD: u32 = 1 << 31;
 
-// Units never reach the bit.
+// Unit numbers must never overlap the cold bit.
 const _: () = assert!((super::layout::SLOT_COUNT_MAX as u64) * 2 + (CHUNK_UNITS as u64) < COLD as u64);
 
 impl Space {
-    /// Reserves the range.
+    /// Reserves address space for the file mapping and all frames that `limits` allows.
     pub fn reserve(limits: Limits, publication: Publication) -> std::io::Result<Space> {
         limits.check();
-        // Frames start on a chunk boundary, so that chunks can be huge pages.
+        // Frames start at a chunk boundary, so that each chunk can be backed by a huge page.
         let first_frame = limits.page_count_max.next_multiple_of(CHUNK_UNITS);
         let units = first_frame as usize + limits.frame_count_max as usize;
-        let range = Range::reserve(units)?;
+        let range = ReservedRange::reserve(units)?;
         let table = zeroed_table(limits.page_count_max as usize);
         Ok(Space {
             range,
@@ -79,24 +82,22 @@ impl Space {
         })
     }
 
-    /// Places the file over the first part of the range. Nothing may be in memory yet.
+    /// Maps the index file over the first part of the range. No page may be resident yet.
     pub fn map_file(&mut self, file: &std::fs::File) -> std::io::Result<()> {
         self.range.map_file(file, self.limits.page_count_max as usize)?;
         self.mapped = true;
         Ok(())
     }
 
-    /// Whether the file is mapped.
     pub fn is_mapped(&self) -> bool {
         self.mapped
     }
 
-    /// The bounds it was made with.
     pub fn limits(&self) -> Limits {
         self.limits
     }
 
-    /// Where the page is.
+    /// Returns the current location of page `no`.
     pub fn place(&self, no: PageNo) -> Place {
         match self.entry(no) & !COLD {
             NOWHERE => Place::Nowhere,
@@ -105,37 +106,39 @@ impl Space {
         }
     }
 
-    /// Says where the page is from now on. Only the writer calls this.
+    /// Sets the location of page `no`. Only the writer may call this.
     ///
-    /// A reader that already looked may go on using the old place: its memory stays as it is until the epochs passed.
+    /// A reader that has already looked up the page may keep using the old location, so that memory must stay
+    /// unchanged until no reader can be using it.
     pub fn put(&self, no: PageNo, place: Place) {
         let unit = match place {
             Place::Nowhere => NOWHERE,
             Place::Mapped => {
-                assert!(self.mapped, "{no:?} placed in a mapping that does not exist");
+                assert!(self.mapped, "cannot map {no:?}: the file is not mapped");
                 no.0
             }
             Place::Frame(frame) => self.first_frame + frame.0,
         };
         let was_somewhere = self.entry(no) != NOWHERE;
-        // Release: the bytes were written before; a reader acquires them with the entry (or with the root).
+        // Release ordering publishes the contents of the page. A reader acquires them when it loads this
+        // entry or the root.
         self.table[no.0 as usize].store(unit, Ordering::Release);
         self.count(was_somewhere, unit != NOWHERE);
     }
 
-    /// Marks a page that is somewhere as cold. Only the writer calls this.
+    /// Marks a resident page as cold. Only the writer may call this.
     pub fn cool(&self, no: PageNo) {
         let before = self.table[no.0 as usize].fetch_or(COLD, Ordering::Relaxed);
-        assert_ne!(before, NOWHERE, "{no:?} is nowhere and cannot cool");
+        assert_ne!(before, NOWHERE, "cannot mark {no:?} as cold: it is not resident");
     }
 
-    /// Whether nobody visited the page since it cooled.
+    /// Returns whether the page was marked as cold and has not been accessed since.
     pub fn is_cold(&self, no: PageNo) -> bool {
         self.entry(no) & COLD != 0
     }
 
-    /// Makes a page that is still cold be nowhere; false if somebody visited it. Only the writer calls this. Its
-    /// memory may be in use until the epochs passed.
+    /// Removes the page from the table if it is still cold, and returns whether it did. Only the writer may
+    /// call this. Readers may still be using the page's memory.
     pub fn evict(&self, no: PageNo) -> bool {
         let entry = self.entry(no);
         let evicted = entry & COLD != 0
@@ -146,7 +149,7 @@ impl Space {
         evicted
     }
 
-    /// Pages that are somewhere.
+    /// Returns the number of pages in memory.
     pub fn resident(&self) -> u32 {
         self.resident.load(Ordering::Relaxed)
     }
@@ -157,32 +160,33 @@ impl Space {
         self.resident.store(count, Ordering::Relaxed);
     }
 
-    /// The page's bytes, or none if it is not in memory.
+    /// Returns the contents of page `no`, or `None` if it is not in memory.
     ///
     /// # Safety
     ///
-    /// - For the life of the answer nobody writes the memory the page is in, and it is not given to another page: the
-    ///   page belongs to a version the caller has pinned, or the caller is (borrowed from) the writer, which alone
-    ///   hands memory out.
+    /// The page's memory must not be modified or reused while the returned reference exists. This holds if
+    /// the page belongs to a version that the caller has pinned, or if the reference borrows the writer,
+    /// since only the writer reuses memory.
     pub unsafe fn page(&self, no: PageNo) -> Option<&Page> {
         let mut unit = self.entry(no);
-        // Nowhere or cold, in one comparison.
+        // One comparison detects both an entry of 0 and an entry with the cold bit.
         if unit.wrapping_sub(1) >= COLD - 1 {
             unit = self.warm(no, unit)?;
         }
-        // SAFETY: entries are units inside the range, opened or populated, aligned to a page; that the bytes do not
-        // change is the caller's duty.
+        // SAFETY: A table entry is a page-aligned unit inside the range that has been prefaulted or
+        // populated. The caller guarantees that its contents do not change.
         Some(unsafe { self.range.unit(unit).cast::<Page>().as_ref() })
     }
 
-    /// Clears the mark of a cold page, and says where the page is.
+    /// Clears the cold bit of a page and returns its unit, or `None` if the page is not resident.
     #[cold]
     fn warm(&self, no: PageNo, entry: u32) -> Option<u32> {
         if entry == NOWHERE {
             return None;
         }
-        // If the writer was faster and evicted the page, the place is good all the same until the epochs passed. An
-        // exchange also hands on what the entry's own store released.
+        // If the writer has evicted the page in the meantime, the exchange fails, but the old location stays
+        // valid while this reader is pinned. Relaxed ordering suffices, because a read-modify-write continues
+        // the release sequence of the store that set the entry.
         let _ = self.table[no.0 as usize].compare_exchange(
             entry,
             entry & !COLD,
@@ -192,62 +196,64 @@ impl Space {
         Some(entry & !COLD)
     }
 
-    /// The bytes of a frame, for writing.
+    /// Returns the contents of a frame for writing.
     ///
     /// # Safety
     ///
-    /// - The frame is open, and for the life of the answer nobody else reads or writes it.
+    /// The frame's chunk must have been prefaulted, and nothing else may access the frame while the returned
+    /// reference exists.
     #[expect(
         clippy::mut_from_ref,
-        reason = "frames are handed out one by one; exclusive use is the caller's duty"
+        reason = "frames are allocated individually, and the caller guarantees exclusive access"
     )]
     pub unsafe fn frame_mut(&self, frame: Frame) -> &mut Page {
-        assert!(frame.0 < self.limits.frame_count_max, "{frame:?} is beyond the range");
-        // SAFETY: the unit lies inside the range, as just asserted; that it is open, and exclusive use, is the caller's
-        // duty.
+        assert!(frame.0 < self.limits.frame_count_max, "{frame:?} is out of range");
+        // SAFETY: The assertion above ensures that the unit is inside the range. The caller guarantees that
+        // it is accessible and not otherwise in use.
         unsafe { self.range.unit(self.first_frame + frame.0).cast::<Page>().as_mut() }
     }
 
-    /// Opens a chunk of frames for use and faults its memory in. May take milliseconds.
+    /// Makes the chunk of frames that starts at `first` accessible and faults in its memory. This can take
+    /// milliseconds.
     pub fn open_chunk(&self, first: Frame) -> std::io::Result<()> {
         assert!(first.0.is_multiple_of(CHUNK_UNITS), "{first:?} does not start a chunk");
-        assert!(first.0 + CHUNK_UNITS <= self.limits.frame_count_max, "{first:?} is beyond the range");
-        self.range.open(self.first_frame + first.0, CHUNK_UNITS)
+        assert!(first.0 + CHUNK_UNITS <= self.limits.frame_count_max, "{first:?} is out of range");
+        self.range.prefault(self.first_frame + first.0, CHUNK_UNITS)
     }
 
-    /// Undoes [`Space::open_chunk`].
+    /// Returns the memory of the chunk that starts at `first` to the operating system.
     ///
     /// # Safety
     ///
-    /// - All frames of the chunk are free.
+    /// All frames of the chunk must be free.
     pub unsafe fn close_chunk(&self, first: Frame) {
-        // SAFETY: nobody reads or writes a free frame.
-        unsafe { self.range.close(self.first_frame + first.0, CHUNK_UNITS) };
+        // SAFETY: The caller guarantees that the frames are free, so nothing accesses them.
+        unsafe { self.range.release(self.first_frame + first.0, CHUNK_UNITS) };
     }
 
-    /// Lets the system have slots of the mapping that hold no page of the tree, whatever is locked around them.
+    /// Releases the memory of mapped slots that hold no page of the tree, even if they are in a locked
+    /// window.
     pub fn vacate(&self, first: PageNo, count: u32) {
         assert!(
             self.mapped && first.0 + count <= self.limits.page_count_max,
             "{first:?} is not in a mapping"
         );
-        self.range.vacate(first.0, count);
+        self.range.release_locked(first.0, count);
     }
 
-    /// Faults in `count` pages of the mapping from `first` on and locks them in memory.
-    ///
-    /// Errors: reading failed (the kernel reports it here instead of by SIGBUS), or locking is not allowed.
-    pub fn populate(&self, first: PageNo, count: u32) -> Result<(), Unpopulated> {
-        assert!(self.mapped, "nothing is mapped");
+    /// Faults in `count` pages of the mapping starting at `first`, and locks them in memory. A read error is
+    /// returned here instead of raising `SIGBUS` on a later access.
+    pub fn populate(&self, first: PageNo, count: u32) -> Result<(), PopulateError> {
+        assert!(self.mapped, "the file is not mapped");
         assert!(
             first.0 + count <= self.limits.page_count_max,
-            "{count} pages from {first:?} are beyond the range"
+            "{count} pages starting at {first:?} are out of range"
         );
         self.range.populate(first.0, count)
     }
 
-    /// Undoes [`Space::populate`]: the pages may leave memory. None of them is placed in the mapping, nor will be
-    /// without another populate.
+    /// Undoes [`AddressSpace::populate`], allowing the pages to leave memory. No table entry may point to
+    /// them until they have been populated again.
     pub fn depopulate(&self, first: PageNo, count: u32) {
         assert!(
             self.mapped && first.0 + count <= self.limits.page_count_max,
@@ -256,18 +262,20 @@ impl Space {
         self.range.depopulate(first.0, count);
     }
 
-    /// Bytes of a page in the mapping, whatever the table says.
+    /// Returns the contents of page `no` in the mapping, bypassing the page table.
     ///
     /// # Safety
     ///
-    /// - The page was populated, and nobody writes its slot of the file for the life of the answer.
+    /// The page must have been populated, and its slot in the file must not be written while the returned
+    /// reference exists.
     pub unsafe fn mapped_page(&self, no: PageNo) -> &Page {
         assert!(self.mapped && no.0 < self.limits.page_count_max, "{no:?} is not in a mapping");
-        // SAFETY: the unit lies in the mapping; that it is backed by the file and unchanging is the caller's duty.
+        // SAFETY: The assertion above ensures that the unit is inside the mapping. The caller guarantees that
+        // it is backed by the file and does not change.
         unsafe { self.range.unit(no.0).cast::<Page>().as_ref() }
     }
 
-    /// Where the mapping lies in memory: what a SIGBUS handler needs to name the page.
+    /// Returns the address range of the file mapping.
     pub fn locator(&self) -> Locator {
         let len = if self.mapped { self.limits.page_count_max as usize * PAGE_SIZE } else { 0 };
         Locator { start: self.range.start(), len }
@@ -281,7 +289,10 @@ impl Space {
     }
 }
 
-/// From a faulting address to the page of the file. Plain numbers: safe to use in a signal handler.
+/// Translates an address in the file mapping to a page number.
+///
+/// It only does arithmetic on two integers, so a `SIGBUS` handler can safely use it to identify a faulting
+/// page.
 #[derive(Clone, Copy, Debug)]
 pub struct Locator {
     start: usize,
@@ -289,16 +300,18 @@ pub struct Locator {
 }
 
 impl Locator {
-    /// The page of the mapped file at `address`, if it is one.
+    /// Returns the page of the index file that is mapped at `address`, or `None` if the address is outside
+    /// the mapping.
     pub fn page_at(&self, address: usize) -> Option<PageNo> {
         let offset = address.checked_sub(self.start)?;
         (offset < self.len).then_some(PageNo((offset / PAGE_SIZE) as u32))
     }
 }
 
-/// `len` zeroed entries, untouched until used.
+/// Allocates a table of `len` zero entries without touching its memory.
 fn zeroed_table(len: usize) -> Box<[AtomicU32]> {
     let zeroes = vec![0u32; len].into_boxed_slice();
-    // SAFETY: AtomicU32 has the size, alignment and bit validity of u32, and the box is the only owner.
+    // SAFETY: `AtomicU32` has the same size, alignment and bit validity as `u32`, and the box owns the memory
+    // exclusively.
     unsafe { Box::from_raw(Box::into_raw(zeroes) as *mut [AtomicU32]) }
 }

@@ -1,8 +1,8 @@
-//! The one writer: builds the next version next to the published one, publishes it, and takes memory and slots back.
+//! Builds and publishes new versions of the tree, and reclaims the memory and slots of old ones.
 //!
-//! A batch is whatever happens between two publications; it may be spread over many turns of the loop, as apply
-//! yields after a millisecond. Pages born in the batch are private: nobody else has their number, so they are edited
-//! in place. Published pages never change.
+//! The changes between two publications form a *batch*. A batch may span several event-loop iterations,
+//! because applying entries yields after a millisecond. Pages allocated in the batch are *private*: no reader
+//! knows their numbers, so they are modified in place. Published pages never change.
 
 use std::sync::Arc;
 
@@ -18,14 +18,21 @@ use super::page::{Miss, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 use super::reader::Reader;
 use super::space::{Locator, Place, Space};
 
-/// Pages taken back at one publication at most, so that the end of a checkpoint costs no long turn; but three times as many as
-/// departed with it, for each may wait several times, and there must not be more and more of them.
+/// The number of limbo items reclaimed in one step, which keeps the end of a checkpoint from stalling the
+/// event loop.
+///
+/// A publication raises the limit to three times the number of pages that it retired, if that is more. A page
+/// can pass through limbo several times, and the backlog must not grow.
 const RECLAIM_STEP_MAX: usize = 4096;
 
-/// A sweep forgets one in so many of the pages that are expected: half of them in 90 sweeps.
+/// Each call to `trim_memory` reduces the estimated checkpoint size by one part in this many, which halves it
+/// in about 90 calls.
 const FADING_PART: u32 = 128;
 
-/// The writer of the index. There is one, on the state core.
+/// The single writer of the index's pages. It runs on the replica thread.
+///
+/// The tree allocates and modifies pages through [`WritePages`]. [`Writer::publish`] makes the changes
+/// visible to readers, and [`Writer::begin_checkpoint`] starts making them durable.
 #[derive(Debug)]
 pub struct Writer {
     pub(super) space: Arc<Space>,
@@ -35,43 +42,44 @@ pub struct Writer {
     pub(super) published: Version,
     durable: Durable,
     pub(super) eviction: Eviction,
-    /// Slots being read from the file; none of them may change hands meanwhile.
+    /// The loads in flight. Their slots must not be reused until they end.
     pub(super) reading: Reading,
 }
 
-/// How far the file is.
+/// The writer's record of checkpoints.
 #[derive(Debug)]
 struct Durable {
-    /// Newest durable checkpoint.
+    /// The generation of the newest durable checkpoint.
     generation: u64,
-    /// Version of the newest checkpoint begun.
+    /// The tree version of the most recently started checkpoint.
     begun: u64,
-    /// A checkpoint is out: it reads pages of `begun`.
+    /// Whether that checkpoint is still in progress, and may therefore read the pages of its version.
     out: bool,
-    /// Pages it may still read although the tree dropped them.
+    /// Retired pages that the checkpoint in progress may still read.
     parked: Vec<PageNo>,
-    /// Pages of the newest checkpoint, as an estimate of the next one that fades with each sweep.
+    /// An estimate of the number of dirty pages in the next checkpoint. It starts as the number in the
+    /// previous one and decays with each call to `trim_memory`.
     page_count: u32,
 }
 
-/// What the index takes up, in pages.
+/// The memory and file space used by the index. All values are counts of 4 KiB pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// Pages of the newest version: times the page size, the index's share of dbSize.
+    /// The pages in the newest version. Multiplied by the page size, this is the index's share of `dbSize`.
     pub live: u32,
-    /// Pages of it that are in no checkpoint yet.
+    /// The pages in the newest version that are not in any checkpoint yet.
     pub dirty: u32,
-    /// Slots of the file up to the last one in use.
+    /// The extent of the file: all slots in use have numbers below this one.
     pub file: u32,
-    /// Slots kept for the two durable checkpoints only.
+    /// The slots that are in use only because a checkpoint contains them.
     pub held: usize,
-    /// Pages, slots and frames that wait for readers of old versions.
+    /// The pages, slots and frames in limbo, waiting for readers of old versions to finish.
     pub waiting: usize,
-    /// Pages in memory, of any version, in frames or in the mapping.
+    /// The pages of any version that are in memory, either in frames or in the mapping.
     pub resident: u32,
-    /// Frames that are open, used or not: the anonymous memory.
+    /// The frames that are backed by anonymous memory, whether in use or free.
     pub frames: u32,
-    /// Frames opened and free.
+    /// The frames that are backed by anonymous memory and are free.
     pub frames_free: u32,
 }
 
@@ -92,19 +100,28 @@ impl Writer {
         }
     }
 
-    /// The newest published version.
+    /// Returns the newest published version.
     pub fn version(&self) -> Version {
         self.published
     }
 
-    /// A reader of published versions, for any core. Panics beyond `Limits::readers_max`.
+    /// Creates a reader that can be moved to any thread.
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`Limits::readers_max`](super::Limits::readers_max) readers already exist.
     pub fn reader(&self) -> Reader {
         Reader::new(Arc::clone(&self.space))
     }
 
-    /// Makes the batch the newest version, by one atomic store, and returns its number. The next batch begins.
+    /// Atomically publishes the current batch as the newest version, starts the next batch, and returns the
+    /// version number.
     ///
-    /// `root` must be part of the version and nothing retired may be reachable from it.
+    /// No retired page may be reachable from `root`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `root` is neither a private nor a live page, or if it was retired in this batch.
     pub fn publish(&mut self, root: PageNo, tag: Tag) -> u64 {
         assert!(
             self.slots.is_private(root) || self.slots.is_live(root),
@@ -113,7 +130,8 @@ impl Writer {
         let old = self.published.number;
         self.published = Version { number: old + 1, root: Some(root), tag };
         self.space.publication.publish(self.published);
-        // What departs now was still reached by `old`: it goes to limbo under that number, after the publication.
+        // The pages retired by this batch were last part of version `old`, so they enter limbo with that
+        // number. This must happen after the new version has been published.
         let departed = self.slots.publish(self.durable.begun);
         let count = departed.young.len() + departed.held.len();
         assert!(self.slots.is_live(root), "root {root:?} was retired in its own batch");
@@ -129,8 +147,10 @@ impl Writer {
         old + 1
     }
 
-    /// Takes back what no reader holds any more, at most a few thousand pages; returns whether more may be ready.
-    /// Every publication does it, a driver may when idle.
+    /// Frees up to a few thousand retired pages that no reader can still be using. Returns whether more may
+    /// be ready.
+    ///
+    /// Every publication does this too. An additional call is useful when the store is idle.
     pub fn reclaim(&mut self) -> bool {
         self.take_back(RECLAIM_STEP_MAX)
     }
@@ -154,19 +174,26 @@ impl Writer {
         true
     }
 
-    /// Pages that can still be allocated before a limit is reached. Admission keeps a reserve of it: allocating
-    /// beyond it is our mistake and panics.
+    /// Returns the number of pages that can still be allocated before slots or frames run out.
+    ///
+    /// Allocating more than this panics, so admission control must keep a reserve.
     pub fn room(&self) -> u32 {
         self.slots.room().min(self.frames.room())
     }
 
-    /// Begins the checkpoint of the newest published version; `payload` is what [`open`](super::open()) returns with it.
+    /// Starts a checkpoint of the newest published version. `payload` is stored with it and is returned by
+    /// [`open`](super::open()).
     ///
-    /// The checkpoint does its work on any thread and comes back to [`Writer::finish_checkpoint`]. Until then no
-    /// other can begin. Panics if the payload is too long or nothing was ever published.
+    /// The checkpoint can be written on any thread. It must be passed to [`Writer::finish_checkpoint`] before
+    /// another one can start.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a checkpoint is already in progress or no tree has been published. If `payload` is longer
+    /// than [`layout::PAYLOAD_SIZE_MAX`], the checkpoint panics when it encodes its meta page.
     pub fn begin_checkpoint(&mut self, payload: &[u8]) -> Checkpoint {
-        assert!(!self.durable.out, "a checkpoint of version {} is still out", self.durable.begun);
-        let root = self.published.root.expect("a checkpoint needs a tree");
+        assert!(!self.durable.out, "checkpoint of version {} is still in progress", self.durable.begun);
+        let root = self.published.root.expect("cannot checkpoint before a tree is published");
         let generation = self.durable.generation + 1;
         let census = self.slots.begin_checkpoint(generation, SLOTS_PER_BITMAP_PAGE);
         self.durable.out = true;
@@ -183,15 +210,22 @@ impl Writer {
         Checkpoint::new(Arc::clone(&self.space), meta, census.dirty, census.in_use)
     }
 
-    /// Takes a durable checkpoint back: slots only the one before the last reached become free, pages move to the
-    /// mapping where [`Checkpoint::settle`] made them resident. Returns the generation.
+    /// Completes a durable checkpoint and returns its generation.
     ///
-    /// The log and whatever else the *previous* checkpoint needed may be let go now, not what this one needs.
+    /// The new checkpoint replaced the one two generations earlier, so the slots that only that one used are
+    /// released. Pages that [`Checkpoint::map_pages`] made resident move from their frames to the mapping.
+    ///
+    /// The *previous* checkpoint remains on disk as a fallback. The caller may now delete only those WAL
+    /// segments and other data that neither it nor the new checkpoint needs.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `checkpoint` is not durable or is not this writer's checkpoint in progress.
     pub fn finish_checkpoint(&mut self, checkpoint: Checkpoint) -> u64 {
         let (generation, settled) = checkpoint.into_durable(&self.space);
         assert!(
             self.durable.out && generation == self.durable.generation + 1,
-            "checkpoint {generation} is not ours"
+            "checkpoint {generation} is not the one in progress"
         );
         self.durable.generation = generation;
         self.durable.out = false;
@@ -212,12 +246,13 @@ impl Writer {
         generation
     }
 
-    /// Work for the background thread: frames to fault in ahead of need.
+    /// Returns a job for a background thread, if more frames should be faulted in before they are needed.
     pub fn poll_prefault(&mut self) -> Option<Prefault> {
         self.frames.poll_prefault(self.expected_count())
     }
 
-    /// Some time has passed: gives up to 2 MiB of frames back to the system that were for a busier one.
+    /// Reclaims retired pages and returns up to 2 MiB of surplus frames to the operating system. Call this
+    /// periodically, so that memory use shrinks after a burst of writes.
     pub fn sweep(&mut self) {
         self.reclaim();
         if !self.durable.out {
@@ -226,22 +261,22 @@ impl Writer {
         }
     }
 
-    /// Pages that the next checkpoint may have.
+    /// Returns the expected number of dirty pages in the next checkpoint.
     fn expected_count(&self) -> u32 {
         self.durable.page_count.max(self.slots.dirty_count())
     }
 
-    /// The background thread did it.
+    /// Makes the frames of a completed [`Prefault`] job available.
     pub fn on_prefaulted(&mut self, done: Prefaulted) {
         self.frames.on_prefaulted(done);
     }
 
-    /// Whether a checkpoint is out.
+    /// Returns whether a checkpoint is in progress.
     pub(super) fn is_checkpointing(&self) -> bool {
         self.durable.out
     }
 
-    /// What the index takes up now.
+    /// Returns the current memory and file usage.
     pub fn usage(&self) -> Usage {
         Usage {
             live: self.slots.live().count(),
@@ -255,13 +290,19 @@ impl Writer {
         }
     }
 
-    /// For the handler of SIGBUS.
+    /// Returns a [`Locator`], with which a `SIGBUS` handler can identify a faulting page.
     pub fn locator(&self) -> Locator {
         self.space.locator()
     }
 
-    /// Compares what is reachable from the newest root with the allocator's record of live pages. `children` lists
-    /// the pages a page refers to, as only the tree knows them. For tests and debug builds: it visits every page.
+    /// Compares the pages reachable from the newest root with the allocator's set of live pages.
+    ///
+    /// `children` must append the pages that a given page refers to, since only the tree knows its format.
+    /// This visits every page, so it is meant for tests and debug builds.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Miss`] if a reachable page is not in memory.
     pub fn walk(&self, children: &mut dyn FnMut(&Page, &mut Vec<PageNo>)) -> Result<Walk, Miss> {
         let mut walk = Walk::default();
         let mut seen = super::bitmap::Bitmap::default();
@@ -279,7 +320,7 @@ impl Writer {
         Ok(walk)
     }
 
-    /// Moves slots on whose read is over.
+    /// Puts slots that were held back during a load into limbo again.
     pub(super) fn let_go(&mut self, deferred: Vec<PageNo>) {
         self.limbo.push(self.published.number, What::Pages(deferred));
     }
@@ -296,21 +337,22 @@ impl Writer {
     }
 }
 
-/// What [`Writer::walk`] found; all empty if the tree and the allocator agree.
+/// The inconsistencies found by [`Writer::check_reachability`]. All lists are empty if the tree and the
+/// allocator agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Walk {
-    /// Referred to, but not part of the tree by the allocator's record: about to be overwritten.
+    /// Pages that the tree refers to but the allocator does not consider live. They could be overwritten.
     pub not_live: Vec<PageNo>,
-    /// Referred to more than once.
+    /// Pages that the tree refers to more than once.
     pub shared: Vec<PageNo>,
-    /// Part of the tree by the record, but nothing refers to them: leaked.
+    /// Live pages that the tree does not refer to. They have been leaked.
     pub unreachable: Vec<PageNo>,
 }
 
 impl ReadPages for Writer {
     fn page(&self, no: PageNo) -> Result<&Page, Miss> {
-        // SAFETY: the answer borrows the writer, and only the writer, through `&mut self`, changes private pages or
-        // hands memory out. Checkpoints write slots the tree does not contain.
+        // SAFETY: The result borrows the writer, and modifying a private page or reusing memory requires
+        // `&mut self`. Checkpoints never overwrite the slot of a page that is read through the mapping.
         unsafe { self.space.page(no) }.ok_or(Miss { page: no })
     }
 }
@@ -320,7 +362,8 @@ impl WritePages for Writer {
         let no = self.slots.allocate();
         let frame = self.frames.take();
         debug_assert_eq!(self.space.place(no), Place::Nowhere, "{no:?} was free but in memory");
-        // SAFETY: the frame was just taken from the free ones, so nothing refers to it, and the writer is borrowed.
+        // SAFETY: The frame was just allocated, so nothing else refers to it, and the writer is borrowed
+        // exclusively.
         let page = unsafe { self.space.frame_mut(frame) };
         *page = [0; PAGE_SIZE];
         layout::start_page(page, no, self.published.number + 1);
@@ -337,8 +380,8 @@ impl WritePages for Writer {
         let Place::Frame(frame) = self.space.place(no) else {
             unreachable!("private page {no:?} is not in a frame");
         };
-        // SAFETY: a private page is in no published version, so no reader and no checkpoint looks at its frame, and
-        // the answer borrows the writer exclusively.
+        // SAFETY: A private page is in no published version, so no reader or checkpoint accesses its frame.
+        // The result borrows the writer exclusively.
         unsafe { self.space.frame_mut(frame) }
     }
 
@@ -348,7 +391,7 @@ impl WritePages for Writer {
             self.release_memory(no);
             return;
         }
-        // A page never brought in is as old as any: every checkpoint so far holds it.
+        // A page that is not in memory must already be in a checkpoint, so treat it as created in version 0.
         let birth = self.page(no).map_or(0, layout::birth_of);
         self.slots.retire(no, birth);
     }

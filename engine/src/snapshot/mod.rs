@@ -1,14 +1,13 @@
-//! The store as a bbolt file, which etcd's own tools accept and etcd serves, and the way back.
+//! Exports and imports the complete state of a member.
 //!
-//! `etcdctl snapshot save` writes down what `Maintenance.Snapshot` streams: an image of etcd's database file and its
-//! SHA-256. Ours is written as it is sent, front to back, without a file and in bounded memory. The format wants to know
-//! at its beginning where it ends, so the walk over the rows is made twice at one revision: once to count pages, once
-//! to send them.
+//! There are two kinds of snapshot, with different formats:
 //!
-//! This knows the format and what belongs in it; messages and connections are `net`'s. Idea and names:
-//! go.etcd.io/bbolt (`page.go`, `meta.go`) and etcd's `server/storage/schema`.
-
-// A member's state for another.
-pub mod transfer;
+//! - [`bbolt`] writes and reads etcd's snapshot file. It serves `etcdctl snapshot save` and
+//!   `kontiki utl snapshot restore`, and is the way to move data between etcd and Kontiki.
+//! - [`transfer`] implements Raft snapshots, which a leader sends to a follower that is too far behind to
+//!   catch up from the log. They use Kontiki's own record format.
+//!
+//! Both kinds of import build the new store with [`transfer::build`].
 
 pub mod bbolt;
+pub mod transfer;

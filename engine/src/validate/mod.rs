@@ -1,16 +1,20 @@
-//! Checks of a request's shape: those that need no state and come before anything is proposed.
+//! Request validation that needs no stored state and runs before a request is proposed or served.
 //!
-//! Order and errors are etcd's (`server/etcdserver/api/v3rpc/key.go`): a request that is wrong in two ways must get the
-//! same answer. All limits and rules are applied to both branches of a transaction, whichever will be taken.
+//! The checks, their order and their errors follow etcd's `server/etcdserver/api/v3rpc/key.go`, so that a
+//! request with several faults gets the same error. All limits and rules apply to both branches of a
+//! transaction, regardless of which one will run. [`overlap`] detects duplicate writes in a transaction.
 
-// Whether a transaction might write one key twice.
 pub mod overlap;
 
 use crate::error::ApiError;
 use crate::request::{DeleteRange, Op, Put, Range, SortOrder, SortTarget, Txn};
 use crate::types::LeaseId;
 
-/// Checks a range.
+/// Validates a range request.
+///
+/// # Errors
+///
+/// Returns [`ApiError::EmptyKey`] or [`ApiError::InvalidSortOption`], checked in that order.
 pub fn check_range(range: &Range<'_>) -> Result<(), ApiError> {
     check_key(range.keys.key)?;
     let known =
@@ -18,7 +22,12 @@ pub fn check_range(range: &Range<'_>) -> Result<(), ApiError> {
     if known { Ok(()) } else { Err(ApiError::InvalidSortOption) }
 }
 
-/// Checks a put.
+/// Validates a put.
+///
+/// # Errors
+///
+/// Returns [`ApiError::EmptyKey`], [`ApiError::ValueProvided`] or [`ApiError::LeaseProvided`], checked in
+/// that order.
 pub fn check_put(put: &Put<'_>) -> Result<(), ApiError> {
     check_key(put.key)?;
     if put.ignore_value && !put.value.is_empty() {
@@ -30,15 +39,24 @@ pub fn check_put(put: &Put<'_>) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks a delete.
+/// Validates a delete.
+///
+/// # Errors
+///
+/// Returns [`ApiError::EmptyKey`] if the key is empty.
 pub fn check_delete(delete: &DeleteRange<'_>) -> Result<(), ApiError> {
     check_key(delete.keys.key)
 }
 
-/// Checks a transaction. `ops_max` is `--max-txn-ops`.
+/// Validates a transaction. `ops_max` is the value of `--max-txn-ops`.
 ///
-/// Recursion is as deep as transactions are nested, which the decoder bounds; each level also uses up at least one of
-/// `ops_max`.
+/// The longest of a transaction's three lists counts against `ops_max`, and its nested transactions may use
+/// what remains. The recursion depth is therefore bounded by `ops_max`, as well as by the protobuf decoder.
+///
+/// # Errors
+///
+/// Returns [`ApiError::TooManyOps`] if a list is too long, then the first error of a compare or operation,
+/// and finally [`ApiError::DuplicateKey`] if a branch might write a key twice.
 pub fn check_txn(txn: &Txn<'_>, ops_max: usize) -> Result<(), ApiError> {
     check_txn_shape(txn, ops_max)?;
     overlap::check(&txn.success)?;
@@ -87,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges() {
+    fn range_needs_a_key_and_defined_sort_options() {
         let check = |range: Range<'_>, expected: Result<(), ApiError>| {
             assert_eq!(check_range(&range), expected, "{range:?}");
         };
@@ -104,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn puts() {
+    fn put_needs_a_key_and_cannot_provide_an_ignored_field() {
         let check = |put: Put<'_>, expected: Result<(), ApiError>| {
             assert_eq!(check_put(&put), expected, "{put:?}");
         };
@@ -121,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn deletes() {
+    fn delete_needs_a_key() {
         let delete = |key, end| DeleteRange { keys: KeyRange::new(key, end), prev_kv: true };
         assert_eq!(check_delete(&delete(b"a", b"")), Ok(()));
         assert_eq!(check_delete(&delete(b"b", b"a")), Ok(()));
@@ -129,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions() {
+    fn transaction_errors_are_reported_in_etcds_order() {
         let check = |txn: Txn<'_>, expected: Result<(), ApiError>| {
             assert_eq!(check_txn(&txn, 3), expected, "{txn:?}");
         };
@@ -145,7 +163,7 @@ mod tests {
         check(Txn { compare: vec![compare(b"a"); 4], ..Txn::default() }, Err(ApiError::TooManyOps));
         // The longest list counts, not the sum.
         check(Txn { compare: vec![compare(b"a"); 3], success: reads(3), failure: reads(3) }, Ok(()));
-        // A parent of 1 leaves its child 2.
+        // A parent with one operation leaves two of the three for its nested transaction.
         check(success(vec![nest(success(reads(2)))]), Ok(()));
         check(success(vec![nest(success(reads(3)))]), Err(ApiError::TooManyOps));
         check(
@@ -158,7 +176,7 @@ mod tests {
             Err(ApiError::TooManyOps),
         );
 
-        // Too many comes before everything else, compares before operations, success before failure.
+        // The size limit is checked first, then the compares, the success branch and the failure branch.
         check(success(vec![Op::Unset; 4]), Err(ApiError::TooManyOps));
         check(
             Txn { compare: vec![compare(b"")], success: vec![Op::Unset], ..Txn::default() },
@@ -170,7 +188,7 @@ mod tests {
         check(failure(vec![Op::Range(unsorted)]), Err(ApiError::InvalidSortOption));
         check(success(vec![nest(failure(vec![Op::Unset]))]), Err(ApiError::KeyNotFound));
 
-        // Overlap comes last, and covers both branches.
+        // Duplicate keys are checked last, in both branches.
         let twice = || vec![Op::Put(put(b"k")), Op::Put(put(b"k"))];
         check(success(twice()), Err(ApiError::DuplicateKey));
         check(failure(twice()), Err(ApiError::DuplicateKey));

@@ -1,31 +1,37 @@
-//! Whether a transaction might write one key twice (etcd's "duplicate key").
+//! Detects transactions that might write the same key twice (etcd's "duplicate key" error).
 //!
-//! One list of operations is judged by these rules, the two branches of the outermost transaction separately:
+//! The two branches of the outermost transaction are checked separately. For one list of operations, the
+//! check builds a set `puts` of keys and a set `deletes` of key ranges:
 //!
-//! 1. `deletes` starts with all deletes of this level, wherever they stand.
-//! 2. Each nested transaction in turn: its branches are judged on their own. A put of either branch must not be in
-//!    `puts` (its two branches may share a key) nor inside `deletes`. Its puts are added; then its deletes are.
-//! 3. Each put of this level must not be in `puts` nor inside `deletes`, and is added.
+//! 1. All deletes at this level are added to `deletes`, regardless of their position.
+//! 2. For each nested transaction in order, its two branches are checked recursively. No put of either branch
+//!    may be in `puts` or covered by `deletes`, but the two branches may share a key. The transaction's puts
+//!    are then added, followed by its deletes.
+//! 3. Each put at this level must be neither in `puts` nor covered by `deletes`, and is then added.
 //!
-//! So order matters between siblings (delete then put is refused, put then delete is not), and does not between a
-//! level and its own puts. An inverted delete covers nothing, and neither does one to the end of the key space
-//! (`range_end` of one zero byte): etcd's interval for it is inverted too.
+//! Order therefore matters between sibling transactions (a delete followed by a put is rejected, the reverse
+//! is accepted), but not between the puts and deletes of one level. `deletes` holds single keys and non-empty
+//! bounded intervals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::ApiError;
 use crate::request::{KeyRange, Op, RangeEnd};
 
-/// Judges one branch of an outermost transaction.
+/// Checks one branch of an outermost transaction.
+///
+/// # Errors
+///
+/// Returns [`ApiError::DuplicateKey`] if the branch violates the rules in the module documentation.
 pub fn check(ops: &[Op<'_>]) -> Result<(), ApiError> {
-    // One operation alone, unless it nests, cannot collide: most transactions end here.
+    // Fast path for most transactions: a single operation cannot conflict unless it is a nested transaction.
     if let [] | [Op::Range(_) | Op::Put(_) | Op::DeleteRange(_)] = ops {
         return Ok(());
     }
     written(ops).map(drop)
 }
 
-/// What a list of operations may write.
+/// The keys that a list of operations might put or delete.
 #[derive(Default)]
 struct Written<'a> {
     puts: BTreeSet<&'a [u8]>,
@@ -57,7 +63,7 @@ impl<'a> Written<'a> {
         if self.deletes.cover(key) || !self.puts.insert(key) { Err(ApiError::DuplicateKey) } else { Ok(()) }
     }
 
-    /// Takes in the two branches of a nested transaction, of which one will run.
+    /// Adds the writes of both branches of a nested transaction. Only one will run, so they may share keys.
     fn nest(&mut self, success: Written<'a>, failure: Written<'a>) -> Result<(), ApiError> {
         for key in &success.puts {
             self.put(key)?;
@@ -75,7 +81,7 @@ impl<'a> Written<'a> {
 #[derive(Default)]
 struct Deletes<'a> {
     points: BTreeSet<&'a [u8]>,
-    /// First key to bound, disjoint.
+    /// Disjoint intervals, as a map from the first key to the exclusive end.
     spans: BTreeMap<&'a [u8], &'a [u8]>,
 }
 
@@ -90,7 +96,7 @@ impl<'a> Deletes<'a> {
         }
     }
 
-    /// Adds a span and merges it with those it touches.
+    /// Adds an interval and merges it with those that it overlaps or touches.
     fn add_span(&mut self, mut first: &'a [u8], mut bound: &'a [u8]) {
         while let Some((&begin, &end)) =
             self.spans.range(..=bound).next_back().filter(|(_, end)| **end >= first)
@@ -137,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_etcd_accepts_and_refuses() {
+    fn duplicate_key_check_follows_the_overlap_rules() {
         let fine = |ops: &[Op<'_>]| assert_eq!(check(ops), Ok(()), "{ops:?}");
         let refused = |ops: &[Op<'_>]| assert_eq!(check(ops), Err(ApiError::DuplicateKey), "{ops:?}");
 
@@ -147,7 +153,7 @@ mod tests {
         refused(&[put("a"), put("b"), put("a")]);
         fine(&[put("a"), get("a", ""), get("a", "z")]);
 
-        // A level's deletes and puts, in any order.
+        // Deletes and puts at the same level conflict in either order.
         refused(&[delete("a", ""), put("a")]);
         refused(&[put("a"), delete("a", "")]);
         refused(&[put("b"), delete("a", "c")]);
@@ -158,13 +164,13 @@ mod tests {
         refused(&[delete("a", "b"), delete("b", "c"), put("b")]);
         refused(&[delete("c", "d"), delete("a", "b"), delete("a", "z"), put("f")]);
 
-        // Deletes etcd does not see.
+        // Only single keys and non-empty bounded intervals count as conflicts.
         fine(&[put("b"), delete("a", "\0")]);
         fine(&[put("a"), delete("a", "\0")]);
         fine(&[put("b"), delete("c", "a")]);
         fine(&[put("a"), delete("a", "a")]);
 
-        // Nested: branches exclude each other, siblings and the parent do not.
+        // The two branches of a nested transaction may share a key. Siblings and the parent may not.
         fine(&[txn(&[put("a")], &[put("a")])]);
         refused(&[txn(&[put("a"), put("a")], &[])]);
         refused(&[txn(&[], &[put("a"), delete("a", "")])]);
@@ -176,12 +182,12 @@ mod tests {
         refused(&[txn(&[put("a")], &[]), delete("a", "b")]);
         refused(&[txn(&[], &[delete("a", "")]), put("a")]);
         refused(&[put("a"), txn(&[], &[delete("a", "b")])]);
-        // Siblings: delete then put is refused, put then delete is not.
+        // Between siblings, a delete followed by a put is rejected, but the reverse is accepted.
         refused(&[txn(&[delete("a", "")], &[]), txn(&[put("a")], &[])]);
         fine(&[txn(&[put("a")], &[]), txn(&[delete("a", "")], &[])]);
         refused(&[txn(&[], &[delete("a", "b")]), txn(&[], &[put("aa")])]);
 
-        // Deeper levels count as their parents do.
+        // Writes at deeper levels count as writes of their parent.
         refused(&[txn(&[txn(&[put("a")], &[])], &[]), put("a")]);
         refused(&[txn(&[txn(&[], &[delete("a", "")])], &[]), put("a")]);
         fine(&[txn(&[txn(&[put("a")], &[put("a")])], &[txn(&[put("a")], &[])])]);

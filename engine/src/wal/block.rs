@@ -1,4 +1,4 @@
-//! One block while it is filled: frames are encoded once, straight into the bytes that will be written.
+//! A WAL block under construction. Frames are encoded directly into the buffer that is written to disk.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -6,29 +6,32 @@ use super::layout::{HEADER_BYTES, Header, padded};
 use super::{EntryId, HardState};
 use crate::disk::BLOCK_SIZE;
 
-/// A block that has not been submitted yet. Its body stands in `bytes` behind the room for the header.
+/// A block that has not been submitted to the disk yet.
 pub(super) struct Block {
+    /// Space reserved for the header, followed by the frames encoded so far.
     bytes: BytesMut,
-    /// Hard state as of the last push into it.
+    /// The hard state as of the last push into this block.
     pub hard_state: HardState,
     /// See [`Header::first_index`].
     pub first_index: u64,
-    /// Last entry of the log as of the last push into it.
+    /// The last entry of the Raft log as of the last push into this block.
     pub last: EntryId,
-    /// Configuration it logs, if any: later segment heads repeat it.
+    /// The configuration stored in this block, if any. Later head blocks repeat it.
     pub conf_state: Option<Bytes>,
-    /// What the member still owes; see [`super::frame::Start::promised`].
+    /// See [`super::frame::SegmentStart::recovery_target`].
     pub promised: Option<EntryId>,
-    /// Highest position that is complete with this block.
+    /// The highest position that is durable once this block and all earlier ones are.
     pub position: u64,
-    /// Flags of the header besides the ones that the writer derives.
+    /// Header flags, in addition to those that [`super::tail::Tail::finish_block`] derives.
     pub flags: u32,
-    /// Nobody waits for it: it neither counts against the depth nor delays another block.
+    /// Whether this is a head block or an idle seal. No caller waits for such a block, so it does not count
+    /// toward the limit on writes in flight and does not delay the submission of other blocks.
     pub light: bool,
 }
 
 impl Block {
-    /// An empty block in `bytes`, whose content is discarded.
+    /// Creates an empty block in the buffer `bytes`, discarding the buffer's contents. `last` is the last
+    /// entry before this block.
     pub fn new(mut bytes: BytesMut, last: EntryId, hard_state: HardState, position: u64) -> Block {
         bytes.clear();
         bytes.resize(HEADER_BYTES, 0);
@@ -45,36 +48,37 @@ impl Block {
         }
     }
 
-    /// Where frames are appended.
+    /// Returns the buffer to which frames are appended.
     pub fn body(&mut self) -> &mut BytesMut {
         &mut self.bytes
     }
 
-    /// Bytes of the frames so far.
+    /// Returns the total size of the frames so far, in bytes.
     pub fn body_len(&self) -> usize {
         self.bytes.len() - HEADER_BYTES
     }
 
-    /// Bytes it takes on disk.
+    /// Returns the size of the block on disk, including the header and padding, in bytes.
     pub fn padded_len(&self) -> usize {
         padded(self.bytes.len())
     }
 
-    /// Writes the header and the zero padding; lengths and checksums of `header` are filled in here. Returns
-    /// the block's bytes and its header CRC.
+    /// Fills in the lengths and checksums of `header`, encodes it, and pads the block with zeroes. Returns
+    /// the encoded block and its header CRC.
     pub fn seal(self, mut header: Header) -> (Bytes, u32) {
         let mut bytes = self.bytes;
-        header.body_length = u32::try_from(bytes.len() - HEADER_BYTES).expect("blocks are bounded");
+        header.body_length =
+            u32::try_from(bytes.len() - HEADER_BYTES).expect("a block is smaller than 4 GiB");
         header.body_crc = crc32fast::hash(&bytes[HEADER_BYTES..]);
         let whole = padded(bytes.len());
-        header.length = u32::try_from(whole).expect("blocks are bounded");
+        header.length = u32::try_from(whole).expect("a block is smaller than 4 GiB");
         bytes.resize(whole, 0);
         let crc = header.encode(&mut bytes[..HEADER_BYTES]);
         (bytes.freeze(), crc)
     }
 }
 
-/// An empty buffer that holds `capacity` bytes from an address that suits direct IO.
+/// Returns an empty buffer with a capacity of at least `capacity` bytes, aligned for direct I/O.
 pub(super) fn aligned_buffer(capacity: usize) -> BytesMut {
     let mut buffer = BytesMut::zeroed(capacity + BLOCK_SIZE - 1);
     let address = buffer.as_ptr() as usize;
@@ -88,13 +92,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_are_aligned_and_come_back_whole() {
+    fn reused_buffer_keeps_its_alignment_and_capacity() {
         let mut buffer = aligned_buffer(8192);
         for round in 0..3 {
             buffer.resize(8192, round);
             assert_eq!(buffer.as_ptr() as usize % BLOCK_SIZE, 0, "round {round}");
             let written = buffer.freeze();
-            buffer = written.try_into_mut().expect("nobody else holds it");
+            buffer = written.try_into_mut().expect("the buffer has no other references");
             buffer.clear();
             assert!(buffer.capacity() >= 8192, "round {round}");
         }

@@ -1,53 +1,65 @@
-//! Which blocks count: the chain from the first segment's head to the last block that was not torn.
+//! Decides which of the valid blocks found by a scan make up the WAL.
+//!
+//! Each block header contains the CRC of the previous header, so the blocks form a chain. This module follows
+//! the chain from the first head block and classifies each gap as a torn tail, as harmless corruption of
+//! entries that the checkpoint already contains, or as a loss of acknowledged data. It performs no I/O.
 
 use std::collections::BTreeMap;
 
 use super::scan::{Found, Survey};
 use crate::disk::FileName;
 
-/// The accepted blocks, and why there are no more.
+/// The result of following the chain of blocks.
 pub(super) struct Chain {
+    /// The blocks that make up the WAL, in order.
     pub accepted: Vec<Found>,
-    /// Damage above the applied entry: file, offset and number of the first block that is missing.
+    /// The file, offset and number of the first missing block, if acknowledged data above the applied entry
+    /// may have been lost.
     pub damage: Option<(FileName, u64, u64)>,
+    /// Messages for the operator about problems that recovery can tolerate.
     pub warnings: Vec<String>,
 }
 
-/// Follows the chain. `applied` is the index's applied entry: damage below it costs nothing but the log's
-/// prefix.
+/// Follows the chain through the blocks of a scan.
+///
+/// `applied` is the index of the applied entry. Corruption at or below it only causes the earlier part of the
+/// WAL to be dropped.
 pub(super) fn follow(survey: &Survey, applied: u64) -> Chain {
     let mut chain = Chain { accepted: Vec::new(), damage: None, warnings: Vec::new() };
     for &(file, offset) in &survey.orphans {
         chain.warnings.push(format!(
-            "{file} holds a block at offset {offset} whose segment's head is gone, copy and all; it does not count"
+            "ignoring the block at offset {offset} of {file}: the segment's head block and its copy are \
+             both unreadable"
         ));
     }
-    // A log's first segment was written with zeroes: what looks like a block there is one.
+    // The first segment of a new WAL is zero-filled, so an orphan cannot be stale data. If nothing but
+    // orphans is left, a WAL existed and its head blocks have been lost.
     if let (true, Some(&(file, offset))) = (survey.live.is_empty(), survey.orphans.first()) {
         chain.damage = Some((file, offset, 1));
         return chain;
     }
     let links = Links::new(survey);
     let proven = survey.proven();
-    // Where the next block belongs.
+    // The location at which the next block is expected.
     let mut end = (survey.first_segment, 0);
     let mut astray: Vec<&Found> = Vec::new();
     loop {
         let last = chain.accepted.last();
         if let Some(next) = links.next(last, end) {
+            // The WAL starts too late: entries between the applied entry and its first block are missing.
             if last.is_none() && next.header.first_index > applied.saturating_add(1) {
                 chain.damage = Some((next.file(), 0, next.header.number - 1));
                 return chain;
             }
             if next.read_at != next.offset {
-                chain.warnings.push(format!("the head of {} is damaged; its copy was used", next.file()));
+                chain.warnings.push(format!("the head block of {} is corrupt; using its copy", next.file()));
             }
             if last.is_none() || stands_behind(next, last, end) {
                 end = (next.segment, next.end());
             } else {
                 chain.warnings.push(format!(
-                    "block {} stands at offset {} of {} and belongs at {} of {}: the drive wrote it to the wrong place; \
-                     it counts all the same",
+                    "block {} is at offset {} of {} instead of offset {} of {}; the disk misdirected the \
+                     write, but the block is intact and is used",
                     next.header.number,
                     next.offset,
                     next.file(),
@@ -60,12 +72,15 @@ pub(super) fn follow(survey: &Survey, applied: u64) -> Chain {
             chain.accepted.push(next.clone());
             continue;
         }
-        // The first segment's head was durable before anything else was written, so it cannot be torn.
+        // The chain is broken here. A missing block is a torn write if it is above the durable watermark and
+        // no misdirected block overwrote it. The very first head block cannot be torn, because it was durable
+        // before any other block was written.
         let missing = last.map_or(1, |last| last.header.number + 1);
         let torn = last.is_some() && missing > proven && !is_overwritten(survey, &astray, end);
         let Some(resume) = links.resume(last, end).filter(|_| !torn) else {
-            // Nobody vouches for a block that another one has overwritten; or what vouches for the missing one stands
-            // before it.
+            // There is no block to resume at. If the gap is not a torn write, then either a misdirected block
+            // overwrote a block above the watermark, which may have been acknowledged, or the header that
+            // reports the missing block as durable is located before it.
             let lost = missing > proven || survey.promised(last, 0).index > applied;
             if last.is_some() && !torn && lost {
                 chain.damage = Some((FileName::Log(end.0), end.1, missing));
@@ -80,28 +95,32 @@ pub(super) fn follow(survey: &Survey, applied: u64) -> Chain {
             return chain;
         }
         chain.warnings.push(format!(
-            "{file} is damaged at offset {offset}; the index already holds what was there, the log before block {} \
-             is dropped",
+            "WAL segment {file} is corrupt at offset {offset}; the checkpoint contains the affected \
+             entries, so the blocks before block {} are discarded",
             resume.header.number
         ));
+        // The checkpoint contains everything that was lost, so restart the chain after the gap.
         end = (resume.segment, resume.end());
         chain.accepted.clear();
         chain.accepted.push(resume.clone());
     }
 }
 
-/// A place in the row of all bytes of the log: number of a segment, and offset in it.
+/// A location in the WAL: a segment number and a byte offset in that segment.
 type Place = (u64, u64);
 
-/// Whether `next` is where a block behind `last` belongs. `last` itself may have gone astray, and then the place behind
-/// it is `end`; or be the first in its place again after one that did.
+/// Returns whether `next` is at a correct location for the block that follows `last`.
+///
+/// A head block always is. Any other block may be at the expected location `end`, or directly after `last`.
+/// The two differ when `last` was misdirected, or when it was the first correctly placed block after a
+/// misdirected one.
 fn stands_behind(next: &Found, last: Option<&Found>, end: Place) -> bool {
     next.start.is_some()
         || next.place() == end
         || last.is_some_and(|last| next.place() == (last.segment, last.end()))
 }
 
-/// Whether a block that went astray lies where the one at `end` was, if there was one.
+/// Returns whether a misdirected block occupies space where a block starting at `end` may have been.
 fn is_overwritten(survey: &Survey, astray: &[&Found], end: Place) -> bool {
     let is_broken =
         survey.broken.iter().any(|broken| (broken.file, broken.offset) == (FileName::Log(end.0), end.1));
@@ -110,9 +129,9 @@ fn is_overwritten(survey: &Survey, astray: &[&Found], end: Place) -> bool {
         .any(|block| block.segment == end.0 && block.end() > end.1 && (block.offset <= end.1 || is_broken))
 }
 
-/// Valid blocks by what leads to them.
+/// An index of the valid blocks, used to find the successor of a block.
 struct Links<'a> {
-    /// A number may come up more than once when a write went astray.
+    /// The blocks by number. A number can occur more than once after a misdirected write.
     by_number: BTreeMap<u64, Vec<&'a Found>>,
     heads: Vec<&'a Found>,
     first_segment: u64,
@@ -128,14 +147,16 @@ impl<'a> Links<'a> {
         Links { by_number, heads, first_segment: survey.first_segment }
     }
 
-    /// The block that follows `last`, or the first of all.
+    /// Returns the block that follows `last`, or the first block of the WAL if `last` is `None`.
     ///
-    /// Start, number and the CRC of the header before it name one block and no other, wherever it stands: one that is
-    /// not at `end`, where it belongs, was written to the wrong place, and its bytes are as good as they were.
+    /// The successor is either the next block of the same incarnation, or the head block of a later
+    /// incarnation that cut the WAL at this point. The incarnation, the block number and the CRC of the
+    /// previous header identify a block uniquely, regardless of its location. A block that is not at the
+    /// expected location `end` was misdirected, but its contents are still valid.
     fn next(&self, last: Option<&Found>, end: Place) -> Option<&'a Found> {
         let Some(last) = last else {
-            // An earlier attempt to begin may have left a segment without a head before the first block of
-            // all.
+            // An interrupted first startup may have left a segment without a head block in front of the one
+            // that holds the very first block.
             let begins = |found: &&&Found| found.segment == self.first_segment || found.header.previous == 0;
             return self.heads.iter().find(begins).copied();
         };
@@ -155,7 +176,7 @@ impl<'a> Links<'a> {
             .copied()
     }
 
-    /// The first block behind whatever is missing after `last`, which would stand at `end`.
+    /// Returns the first valid block after the gap that follows `last`. The gap starts at `end`.
     fn resume(&self, last: Option<&Found>, end: Place) -> Option<&'a Found> {
         let number = last.map_or(0, |last| last.header.number);
         let later = self.by_number.range(number + 1..).flat_map(|(_, found)| found);
@@ -163,8 +184,8 @@ impl<'a> Links<'a> {
     }
 }
 
-/// Where to point an operator: the first place between `last` and `resume` that once was a block, or where
-/// the missing one should begin.
+/// Returns the file and offset to report for the gap between `last` and `resume`. This is the first corrupt
+/// block in the gap or, if there is none, the expected location of the missing block.
 fn first_broken(survey: &Survey, last: Option<&Found>, end: Place, resume: &Found) -> (FileName, u64) {
     let from = last.map_or((0, 0), |_| end);
     let expected = last.map_or((FileName::Log(resume.segment), 0), |_| (FileName::Log(end.0), end.1));
@@ -176,6 +197,7 @@ fn first_broken(survey: &Survey, last: Option<&Found>, end: Place, resume: &Foun
     between.map_or(expected, |broken| (broken.file, broken.offset))
 }
 
+/// Adds a warning if the chain ends in a torn write or if valid blocks after its end are discarded.
 fn note_tail(survey: &Survey, last: Option<&Found>, end: Place, warnings: &mut Vec<String>) {
     if last.is_none() {
         return;
@@ -185,8 +207,8 @@ fn note_tail(survey: &Survey, last: Option<&Found>, end: Place, warnings: &mut V
     let torn = survey.broken.iter().any(|broken| broken.file == file && broken.offset == offset);
     if torn || beyond > 0 {
         warnings.push(format!(
-            "{file} ends in a torn write at offset {offset}: it and {beyond} blocks after it were never acknowledged \
-             and are cut"
+            "WAL segment {file} ends in a torn write at offset {offset}; discarding it and {beyond} later \
+             blocks, which were never acknowledged"
         ));
     }
 }

@@ -1,44 +1,49 @@
-//! Sizes and mode of a log.
+//! The WAL's sync mode, block sizes and segment sizes.
 
 use std::time::Duration;
 
 use super::layout::{FRAME_BYTES, HEAD_BYTES, HEADER_BYTES, SEGMENT_BYTES_MAX, padded};
 
-/// How blocks become durable; one mode a run.
+/// Specifies how WAL blocks are made durable. The mode is fixed while the WAL is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Each write is durable by its own completion; up to `depth` in flight.
+    /// Each write is durable when it completes, as with `O_DSYNC`.
     Dsync {
-        /// At least 1.
+        /// The maximum number of blocks in flight, from 1 to 64.
         depth: usize,
     },
-    /// A write, then a sync submitted after it completed; one such pair at a time.
+    /// Each write is followed by an `fdatasync` once it has completed. One block is in flight at a time.
     Fdatasync,
-    /// Completion counts as durable although it is not (`--unsafe-no-fsync`); up to `depth` in flight.
+    /// A completed write is treated as durable although it is not. Selected by `--unsafe-no-fsync`.
     NoFsync {
-        /// At least 1.
+        /// The maximum number of blocks in flight, from 1 to 64.
         depth: usize,
     },
 }
 
-/// Sizes and mode of a log. Sizes are multiples of 4096.
+/// The configuration of a WAL. Block and segment sizes must be multiples of 4096 bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// How blocks become durable.
+    /// The way in which blocks are made durable.
     pub mode: Mode,
-    /// A block grows up to here, unless its first entry needs more.
+    /// The maximum size of a block, in bytes. An entry that is larger gets an oversized block of its own.
     pub block_bytes_max: usize,
-    /// With something in flight, this much is enough to go at once.
+    /// While other blocks are in flight, a block is submitted without waiting for more proposals once this
+    /// many bytes are queued.
     pub batch_bytes: usize,
-    /// Longest entry of this member's own requests: their limit, and what raft and the command add.
+    /// The maximum size of an entry proposed by this member, in bytes: the request size limit plus the
+    /// overhead of the command encoding and of Raft. Larger entries from a leader with a higher limit are
+    /// still accepted.
     pub entry_bytes_max: usize,
-    /// Length of a segment of a grown log.
+    /// The size of a segment once the WAL has grown, in bytes.
     pub segment_bytes: u64,
-    /// Length of the first segment of all; later ones double up to `segment_bytes`.
+    /// The size of the first segment of a new WAL, in bytes. Later segments double in size up to
+    /// `segment_bytes`.
     pub segment_bytes_first: u64,
-    /// Least zeroed space ahead.
+    /// The minimum amount of preallocated space to keep ahead of the write position, in bytes.
     pub ahead_bytes_min: u64,
-    /// Idle time after which a seal protects the last blocks.
+    /// The idle time after which a seal is written. A seal is an empty block that records the preceding
+    /// blocks as durable, so that recovery cannot mistake corruption in them for a torn write.
     pub seal_after: Duration,
 }
 
@@ -58,7 +63,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// These sizes, grown where entries of up to `entry_bytes_max` need it: [`ENTRY_BYTES_MAX`], or less.
+    /// Returns this configuration with segments enlarged as needed to hold entries of up to `entry_bytes_max`
+    /// bytes, which must not exceed [`ENTRY_BYTES_MAX`].
     pub fn for_entries(self, entry_bytes_max: usize) -> Config {
         let mut config = Config { entry_bytes_max, ..self };
         let shortest = config.shortest_segment();
@@ -68,37 +74,42 @@ impl Config {
         config
     }
 
-    /// Longest block: one entry of the greatest length alone.
+    /// Returns the size of the largest block, in bytes. This is `block_bytes_max` or the size of a block that
+    /// holds one entry of the maximum size, whichever is greater.
     pub fn longest_block(&self) -> usize {
         padded(HEADER_BYTES + FRAME_BYTES + self.entry_bytes_max).max(self.block_bytes_max)
     }
 
-    /// Shortest segment that is of use.
+    /// Returns the size of the smallest segment that can hold the largest block, in bytes.
     pub fn shortest_segment(&self) -> u64 {
         segment_for(self.longest_block())
     }
 
-    /// Asserts that the sizes fit together.
+    /// Panics if the depth is out of range or the sizes are inconsistent.
     pub(super) fn check(&self) {
         let depth = self.depth();
-        assert!((1..=DEPTH_MAX).contains(&depth), "{depth} writes in flight");
+        assert!((1..=DEPTH_MAX).contains(&depth), "WAL depth {depth} is out of range");
         assert!(
             self.segment_bytes_first >= self.shortest_segment()
                 && self.segment_bytes >= self.segment_bytes_first,
-            "segments of {} and {} bytes do not hold a block of {}",
+            "WAL segments of {} (first) and {} bytes must not shrink and must hold a block of {} bytes",
             self.segment_bytes_first,
             self.segment_bytes,
             self.longest_block()
         );
-        assert!(self.segment_bytes <= SEGMENT_BYTES_MAX, "segments of {} bytes", self.segment_bytes);
+        assert!(
+            self.segment_bytes <= SEGMENT_BYTES_MAX,
+            "WAL segment size {} exceeds the maximum",
+            self.segment_bytes
+        );
     }
 
-    /// Completions prove nothing.
+    /// Returns whether writes are never synced, so that a completion does not prove durability.
     pub(super) fn is_unsafe(&self) -> bool {
         matches!(self.mode, Mode::NoFsync { .. })
     }
 
-    /// Writes in flight at most, light ones apart.
+    /// Returns the maximum number of blocks in flight, not counting head blocks and idle seals.
     pub(super) fn depth(&self) -> usize {
         match self.mode {
             Mode::Dsync { depth } | Mode::NoFsync { depth } => depth,
@@ -107,24 +118,26 @@ impl Config {
     }
 }
 
-/// Shortest segment for a block of this length: its head, the block, the head's copy.
+/// Returns the size of the smallest segment that holds a head block, a block of `block_bytes` bytes, and the
+/// copy of the head block.
 pub(super) fn segment_for(block_bytes: usize) -> u64 {
     (2 * HEAD_BYTES + padded(block_bytes)) as u64
 }
 
-/// A segment holds no longer entry.
+/// The size of the largest entry that the WAL supports, in bytes. It is limited by the maximum segment size.
 pub const ENTRY_BYTES_MAX: usize = SEGMENT_BYTES_MAX as usize - 4 * HEAD_BYTES;
 
-/// More would only make recovery's window wider.
+/// The maximum depth. A greater depth would only widen the range of blocks in which recovery cannot tell
+/// corruption from a torn write.
 const DEPTH_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Found by review: `--max-request-bytes` of 256 MiB ended the process at its start.
+    /// Regression test: `--max-request-bytes` set to 256 MiB used to cause a panic at startup.
     #[test]
-    fn every_length_of_entries_has_segments() {
+    fn segment_sizes_are_valid_for_every_entry_size_limit() {
         for len in [0, 2 << 20, 256 << 20, 512 << 20, ENTRY_BYTES_MAX] {
             Config::default().for_entries(len).check();
         }

@@ -1,144 +1,146 @@
-//! Why a log cannot be opened, in sentences that an operator can act on.
+//! The errors that prevent a WAL from being recovered or opened. Their messages are meant for operators.
 
-use std::fmt;
-
+use super::frame::BadFrame;
 use super::layout::FORMAT;
 use super::{EntryId, Identity};
 use crate::disk::{DiskError, FileName};
 
-/// What is left to do when there is no other copy.
-const CUT: &str =
-    "accept the loss: `kontiki utl log cut --accept-data-loss DIR`, with the data directory for DIR";
+/// The last resort that error messages suggest when no other copy of the data exists.
+const CUT_ADVICE: &str =
+    "accept the loss with `kontiki utl log cut --accept-data-loss DIR`, where DIR is the data directory";
 
-/// Why the log cannot be opened.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The reason why a WAL cannot be recovered or opened.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoverError {
-    /// Reading or syncing failed.
-    Disk(DiskError),
-    /// The data directory belongs to another cluster or member.
-    Stranger {
-        /// A file that says so.
+    /// A disk operation failed.
+    #[error("cannot open the WAL: {0}")]
+    Disk(#[from] DiskError),
+    /// The WAL belongs to another cluster or member.
+    #[error(
+        "WAL segment {file} belongs to a different member (member {:x} of cluster {:x}); check that the \
+         data directory and the WAL directory both belong to this member",
+        .found.member,
+        .found.cluster
+    )]
+    WrongIdentity {
+        /// A segment with the unexpected identity.
         file: FileName,
-        /// Whose it is.
+        /// The identity recorded in that segment.
         found: Identity,
     },
-    /// Written by another version.
+    /// The WAL has a format that this version of the server does not support.
+    #[error(
+        "WAL segment {file} has format {format}, but this version of Kontiki supports only format {FORMAT}; \
+         use the version that wrote it"
+    )]
     Format {
-        /// A file that says so.
+        /// A segment in the unsupported format.
         file: FileName,
-        /// Its format.
+        /// The format version of that segment.
         format: u32,
     },
-    /// A file that cannot be a segment.
+    /// A segment file is larger than any that the server writes.
+    #[error("{file} is not a valid WAL segment: its size of {len} bytes exceeds the maximum")]
     SegmentLength {
-        /// Which one.
+        /// The oversized file.
         file: FileName,
-        /// Its length in bytes.
+        /// The length of the file, in bytes.
         len: u64,
     },
-    /// Acknowledged data is damaged, and this member has the only copy.
-    Damaged {
-        /// Where the first damaged block begins.
+    /// Acknowledged data is corrupt, and this member has the only copy.
+    #[error(
+        "the WAL is corrupt at block {block} (offset {offset} of {file}), and acknowledged entries from \
+         index {index} onward may be lost; restore a backup, or {CUT_ADVICE}"
+    )]
+    Corrupt {
+        /// The segment that should contain the first corrupt block.
         file: FileName,
-        /// Its offset.
+        /// The offset of that block in the file, in bytes.
         offset: u64,
-        /// Number of the block.
+        /// The number of that block.
         block: u64,
-        /// First entry that may be lost.
+        /// The index of the first entry that may be lost.
         index: u64,
     },
-    /// A block shows that more was committed than the log holds, and this member has the only copy.
+    /// A block header records a commit index beyond the last entry, and this member has the only copy.
+    #[error(
+        "entries up to index {commit} were committed, but the WAL ends at index {last}; restore a backup, \
+         or {CUT_ADVICE}"
+    )]
     CommitLost {
-        /// Highest index known committed.
+        /// The highest index known to be committed.
         commit: u64,
-        /// Last valid entry.
+        /// The index of the last valid entry.
         last: u64,
     },
-    /// The member had lost promises, counted on a group to make up for it, and is alone now.
+    /// The member lost acknowledged entries earlier and has not fetched them again, but it is now the only
+    /// voter.
+    #[error(
+        "this member lost acknowledged entries up to index {} (term {}) and has not recovered them from its \
+         cluster, so it cannot run as the only voter; remove the member and add it again, or {CUT_ADVICE}",
+        .acknowledged.index,
+        .acknowledged.term
+    )]
     StillRecovering {
-        /// Highest index and term it had promised.
-        promised: EntryId,
+        /// The highest index and term that the member may have acknowledged.
+        acknowledged: EntryId,
     },
-    /// The log and the index contradict each other.
+    /// The WAL and the checkpoint disagree about the term of the applied entry.
+    #[error(
+        "entry {} has term {} in index.db but term {term} in the WAL; check that both belong to the same \
+         member",
+        .applied.index,
+        .applied.term
+    )]
     Mismatch {
-        /// The entry that the index has applied.
+        /// The last entry in the checkpoint.
         applied: EntryId,
-        /// Its term in the log.
+        /// The term that the WAL records for that index.
         term: u64,
     },
-    /// The log goes on from a state that another member sent, and the index that held it is lost.
+    /// The WAL continues from a Raft snapshot, and the checkpoint that contained the snapshot is lost.
+    #[error(
+        "entries {} to {last} are missing: the WAL continues from a Raft snapshot whose checkpoint in \
+         index.db is corrupt; remove this member and add it again, or restore a backup if it is the only \
+         member",
+        .last_available + 1
+    )]
     Gap {
-        /// Last entry before the gap.
-        reach: u64,
-        /// Last one that the log counts on.
+        /// The index of the last entry before the gap.
+        last_available: u64,
+        /// The index at which the Raft log ends according to the WAL.
         last: u64,
     },
-    /// A block with right checksums and impossible content: a mistake of the writer.
+    /// A block passed its checksums, but its contents cannot be replayed. This usually indicates a bug in
+    /// the writer.
+    #[error(
+        "the WAL block at offset {offset} of {file} has valid checksums but cannot be replayed: {reason}"
+    )]
     Malformed {
-        /// Where the block is.
+        /// The segment that contains the block.
         file: FileName,
-        /// Its offset.
+        /// The offset of the block in the file, in bytes.
         offset: u64,
-        /// What is wrong.
-        reason: String,
+        /// The problem with the block.
+        reason: ReplayError,
     },
 }
 
-impl From<DiskError> for RecoverError {
-    fn from(error: DiskError) -> RecoverError {
-        RecoverError::Disk(error)
-    }
+/// The reason why a block with valid checksums cannot be replayed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReplayError {
+    /// The body passed its checksum during the scan, but failed it when it was read again.
+    #[error("its contents changed during recovery")]
+    Changed,
+    /// A frame cannot be decoded.
+    #[error(transparent)]
+    Frame(BadFrame),
+    /// An entry does not have the next index, or has a lower term than its predecessor.
+    #[error("entry {entry:?} cannot follow {previous:?}")]
+    EntryOrder {
+        /// The entry that is out of order.
+        entry: EntryId,
+        /// The last entry of the Raft log before it.
+        previous: EntryId,
+    },
 }
-
-impl fmt::Display for RecoverError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            RecoverError::Disk(error) => write!(f, "the log cannot be read: {error}"),
-            RecoverError::Stranger { file, found } => write!(
-                f,
-                "{file} belongs to member {:x} of cluster {:x}; start with that member's data directory",
-                found.member, found.cluster
-            ),
-            RecoverError::Format { file, format } => write!(
-                f,
-                "{file} has log format {format}, and this version reads format {}; use the version that wrote it",
-                FORMAT
-            ),
-            RecoverError::SegmentLength { file, len } => {
-                write!(f, "{file} has {len} bytes and cannot be a segment of the log")
-            }
-            RecoverError::Damaged { file, offset, block, index } => write!(
-                f,
-                "acknowledged data is damaged: block {block} at offset {offset} of {file}, entries from {index} on \
-                 may be lost; restore a backup, or {CUT}"
-            ),
-            RecoverError::CommitLost { commit, last } => write!(
-                f,
-                "entries up to {commit} were committed but the log ends at {last}; restore a backup, or {CUT}"
-            ),
-            RecoverError::StillRecovering { promised } => write!(
-                f,
-                "this member lost entries up to {} of term {} and has not got them back from its group; it cannot go \
-                 on alone: remove it and add it again, or {CUT}",
-                promised.index, promised.term
-            ),
-            RecoverError::Mismatch { applied, term } => write!(
-                f,
-                "the index applied entry {} of term {}, but the log has term {term} there: they belong to \
-                 different members",
-                applied.index, applied.term
-            ),
-            RecoverError::Gap { reach, last } => write!(
-                f,
-                "entries {} to {last} are missing: they came as a state from another member, and the index that held \
-                 it is damaged; remove this member and add it again, or restore a snapshot if it has no others",
-                reach + 1
-            ),
-            RecoverError::Malformed { file, offset, reason } => {
-                write!(f, "the block at offset {offset} of {file} is intact but makes no sense: {reason}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for RecoverError {}

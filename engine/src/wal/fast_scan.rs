@@ -1,44 +1,46 @@
-//! The short way to the evidence: what the index holds is not read, and what is needed is read once.
+//! Scans the WAL for recovery, skipping data that the checkpoint already contains.
 //!
-//! The story:
-//! 1. The heads are read. The newest one that lies at or below the applied entry stands for all before it:
-//!    it repeats term, vote and configuration, and no entry above it is left. The walk begins there.
-//! 2. From block to block: whatever continues the chain in its place is taken. Of a block at or below the
-//!    applied entry the header is enough; what the header says was true when it was written, and nobody needs
-//!    the frames. Blocks above are read and checked, and their frames kept for the replay.
-//! 3. A block whose header alone was read must have been durable (it is not beyond P), or else its frames are
-//!    checked after all: recovery with an older checkpoint must come to the same end.
-//! 4. Where the walk ends, a torn tail has to be told from damage: every boundary of the rest is looked at,
-//!    as [`super::scan`] does. Only after an orderly stop nothing can be there.
+//! The result leads to the same recovery decision as the full scan in [`super::scan`], but startup time does
+//! not grow with the amount of WAL that is retained. The scan has four steps:
 //!
-//! What is judged here is which bytes to read. What the evidence means is for [`super::chain`]; `docs/internals/formats/wal.md`
-//! says why that comes out the same.
+//! 1. Read all head blocks and choose an *anchor*: the newest head block whose last entry is at or below the
+//!    applied entry. It repeats the term, vote and configuration, so earlier segments are not needed.
+//! 2. Walk forward from the anchor for as long as each block continues the chain at its expected location.
+//!    For a block at or below the applied entry, only the header is read. Other blocks are read and verified,
+//!    and their frames are kept for replay.
+//! 3. Verify the frames of any skipped block that is above the durable watermark. Such a block may be torn,
+//!    and a later recovery from the older checkpoint must find the same end of the WAL.
+//! 4. Examine every 4 KiB boundary after the end of the walk, as the full scan does, to tell a torn tail from
+//!    corruption. This step is skipped after a graceful shutdown.
+//!
+//! This module only decides which bytes to read. [`super::chain`] interprets the result.
+//! `docs/internals/formats/wal.md` explains why skipping is safe.
 
 use super::Identity;
 use super::layout::{HEAD_BYTES, HEADER_BYTES, Header, flags};
 use super::reader::Reader;
 use super::recover::RecoverError;
-use super::scan::{Body, Broken, Found, Known, Seen, Survey, scan, scan_from, survey_heads};
+use super::scan::{Body, Broken, Found, Known, Seen, Survey, scan_from, scan_segment, survey_heads};
 use crate::disk::Disk;
 
-/// A log of which less than this could be left out is walked from its front: it costs little to notice rot
-/// there too.
+/// Segments are skipped only if they total at least this many bytes. Reading less than that is cheap, and can
+/// detect bit rot in them.
 const LEFT_OUT_BYTES_MIN: u64 = 4 << 20;
 
-/// Blocks at least this long are leapt over; shorter ones come with the large reads.
+/// After a skipped block of at least this many bytes, the next header is read without readahead.
 const LEAP_BYTES_MIN: u32 = 128 << 10;
 
-/// The evidence on the log of `identity` for one whose index has applied everything up to `applied`.
+/// Scans the WAL of `identity` for a member whose checkpoint contains all entries up to index `applied`.
 pub(super) fn survey_above(
     disk: &mut dyn Disk,
     identity: Identity,
     applied: u64,
 ) -> Result<Survey, RecoverError> {
     let (mut survey, heads) = survey_heads(disk, Some(identity))?;
-    let known = Known::by(&survey, &heads).expect("the identity is given");
+    let known = Known::by(&survey, &heads).expect("the scan was given an identity");
     let ground = Ground { segments: survey.segments.clone(), heads, known, applied };
-    if let Some(found) = ground.walk(disk, LEFT_OUT_BYTES_MIN)? {
-        ground.take(disk, found, &mut survey)?;
+    if let Some(blocks) = ground.walk(disk, LEFT_OUT_BYTES_MIN)? {
+        ground.take(disk, blocks, &mut survey)?;
     }
     if !ground.has_ended(disk, &survey)? {
         ground.search(disk, &mut survey)?;
@@ -47,18 +49,22 @@ pub(super) fn survey_above(
     Ok(survey)
 }
 
-/// What is known before the walk.
+/// The inputs of the fast scan, gathered from the directory listing and the head blocks.
 struct Ground {
+    /// The number and length in bytes of each segment, in ascending order.
     segments: Vec<(u64, u64)>,
-    /// Of each segment.
+    /// The head block of each segment, or `None` if neither it nor its copy is valid.
     heads: Vec<Option<Found>>,
     known: Known,
+    /// The index of the applied entry.
     applied: u64,
 }
 
 impl Ground {
-    /// The blocks of the chain from the best place to begin at, if there is any. Nothing is left out unless
-    /// it is `left_out_min` bytes at least.
+    /// Walks the chain from the newest usable anchor, or else from the first segment. Returns `None` if there
+    /// is no head block to start at.
+    ///
+    /// An anchor is used only if it skips at least `skipped_bytes_min` bytes.
     fn walk(&self, disk: &mut dyn Disk, left_out_min: u64) -> Result<Option<Vec<Found>>, RecoverError> {
         let left_out = |nth: usize| self.segments[..nth].iter().map(|&(_, len)| len).sum::<u64>();
         let anchors = self.heads.iter().enumerate().rev().filter(|&(nth, head)| {
@@ -67,11 +73,12 @@ impl Ground {
                 && head.as_ref().is_some_and(|head| self.stands_for_all_before(nth, head))
         });
         for anchor in anchors.filter_map(|(_, head)| head.as_ref()) {
-            let found = self.walk_from(disk, anchor)?;
-            // Were anything before the anchor not durable, an older checkpoint would find a hole there.
+            let blocks = self.walk_from(disk, anchor)?;
+            // All blocks before the anchor must be known to be durable. Otherwise one of them could be torn,
+            // and a later recovery from the older checkpoint would find a gap there.
             let before = anchor.start.map_or(0, |start| start.cut.saturating_sub(1));
-            if proven(&found) >= before {
-                return Ok(Some(found));
+            if proven(&blocks) >= before {
+                return Ok(Some(blocks));
             }
         }
         let front = self.heads.first().and_then(Option::as_ref);
@@ -79,51 +86,60 @@ impl Ground {
         front.map(|head| self.walk_from(disk, head)).transpose()
     }
 
-    /// The index holds all that the log said before `head`, the head of the `nth` segment. Not so for the
-    /// stale head of a segment that was made ready, for one that is or may be void, and for one that may be
-    /// torn. Where no older head is left, nobody can tell whether it is stale.
+    /// Returns whether `head`, the head block of segment `nth`, makes all earlier segments unnecessary.
+    ///
+    /// The checkpoint must contain all entries up to `head`, and `head` must not be torn, superseded or
+    /// stale. A recycled segment has a stale head block until it is written again. Staleness is detected by
+    /// comparing block numbers with those of earlier segments, so at least one of them must have a valid head
+    /// block.
     fn stands_for_all_before(&self, nth: usize, head: &Found) -> bool {
         let mut older = self.heads[..nth].iter().flatten().map(|other| other.header.number).peekable();
         let is_new = older.peek().is_some() && older.all(|number| number < head.header.number);
         head.read_at == head.offset && is_new && !self.may_be_void(head) && self.is_below(&head.header)
     }
 
-    /// Its frames are of no use any more, provided it was durable.
+    /// Returns whether the frames of a block are unnecessary, provided that the block was durable.
     fn is_below(&self, header: &Header) -> bool {
         header.last_index <= self.applied && header.flags & flags::NO_FSYNC == 0
     }
 
-    /// Heads that are torn count here too: in doubt the walk ends, and the evidence decides.
+    /// Returns whether a later incarnation may have cut the WAL before this block.
+    ///
+    /// Head blocks that may be torn are included. That errs on the side of ending the walk early and leaving
+    /// the decision to [`super::chain`].
     fn may_be_void(&self, found: &Found) -> bool {
         self.heads.iter().flatten().any(|head| head.cuts(found))
     }
 
+    /// Returns `head` and all blocks that continue the chain from it, across segments.
     fn walk_from(&self, disk: &mut dyn Disk, head: &Found) -> Result<Vec<Found>, RecoverError> {
-        let mut found = vec![head.clone()];
+        let mut blocks = vec![head.clone()];
         let mut next = Some(head);
         while let Some(head) = next {
-            self.walk_segment(disk, head.segment, &mut found)?;
-            next = self.next_head(found.last().expect("it begins with a head"));
-            found.extend(next.cloned());
+            self.walk_segment(disk, head.segment, &mut blocks)?;
+            next = self.next_head(blocks.last().expect("the walk starts with a head block"));
+            blocks.extend(next.cloned());
         }
-        Ok(found)
+        Ok(blocks)
     }
 
-    /// Adds the blocks of one segment that continue `found` in their place.
+    /// Appends the blocks of `segment` that continue the chain at their expected locations.
     fn walk_segment(
         &self,
         disk: &mut dyn Disk,
         segment: u64,
-        found: &mut Vec<Found>,
+        blocks: &mut Vec<Found>,
     ) -> Result<(), RecoverError> {
         let mut reader = self.reader(disk, segment);
-        while let Some(next) = self.beside(&mut reader, found.last().expect("it begins with a head"))? {
-            found.push(next);
+        while let Some(next) =
+            self.beside(&mut reader, blocks.last().expect("the walk starts with a head block"))?
+        {
+            blocks.push(next);
         }
         Ok(())
     }
 
-    /// The block behind `last` in the same segment, if it continues the chain.
+    /// Returns the block directly after `last` in the same segment, if it continues the chain.
     fn beside(&self, reader: &mut Reader, last: &Found) -> Result<Option<Found>, RecoverError> {
         let at = last.end();
         if at + HEADER_BYTES as u64 > reader.end {
@@ -155,8 +171,10 @@ impl Ground {
         Ok((!self.may_be_void(&next)).then_some(next))
     }
 
-    /// The head that continues the chain after `last`: of the same start, or of a later one that cut here. One
-    /// that only its copy shows is left to the search.
+    /// Returns the head block that continues the chain after `last`.
+    ///
+    /// It belongs either to the same incarnation or to a later one that cut the WAL at this point. A head
+    /// block of which only the copy is valid is left for [`ScanContext::scan_remainder`].
     fn next_head(&self, last: &Found) -> Option<&Found> {
         let number = last.header.number + 1;
         let follows = |head: &&Found| head.header.previous == last.header_crc && head.segment > last.segment;
@@ -173,45 +191,49 @@ impl Ground {
             .filter(|head| head.read_at == head.offset && !self.may_be_void(head))
     }
 
-    /// Makes the walked blocks evidence, after a look at those frames that are needed after all.
+    /// Adds the walked blocks to the scan result, after reading and verifying the skipped frames that turn
+    /// out to be needed. Blocks that fail verification are left out.
     fn take(
         &self,
         disk: &mut dyn Disk,
-        mut found: Vec<Found>,
+        mut blocks: Vec<Found>,
         survey: &mut Survey,
     ) -> Result<(), RecoverError> {
-        survey.first_segment = found[0].segment;
-        found.iter().for_each(|found| survey.note(&found.header));
-        // A configuration is nowhere but in the frames. The head of the next segment repeats it.
+        survey.first_segment = blocks[0].segment;
+        blocks.iter().for_each(|found| survey.note(&found.header));
+        // A configuration is stored only in frames, so a block that holds one must be read. The exception is
+        // the last block of a segment, because the next head block repeats the configuration.
         let configures =
             |pair: &[Found]| pair[1].start.is_none() && pair[1].header.flags & flags::AFTER_CONF_STATE != 0;
         let mut doubtful: Vec<usize> =
-            found.windows(2).enumerate().filter(|(_, pair)| configures(pair)).map(|(nth, _)| nth).collect();
+            blocks.windows(2).enumerate().filter(|(_, pair)| configures(pair)).map(|(nth, _)| nth).collect();
         loop {
-            let proven = proven(&found);
+            // Removing a corrupt block can lower the watermark, so recompute it on each pass.
+            let proven = proven(&blocks);
             let nth = doubtful.pop().or_else(|| {
                 let unread = |found: &Found| matches!(found.body, Body::Unread);
-                found.iter().rposition(|found| unread(found) && found.header.number > proven)
+                blocks.iter().rposition(|found| unread(found) && found.header.number > proven)
             });
             let Some(nth) = nth else { break };
-            let block = &found[nth];
+            let block = &blocks[nth];
             match block.read_body(disk)? {
-                Some(body) => found[nth].body = Body::Here(body),
+                Some(body) => blocks[nth].body = Body::Here(body),
                 None => {
-                    // At the end the search will find it.
-                    if nth + 1 < found.len() {
-                        let (file, offset, reason) = (block.file(), block.offset, "the body is damaged");
+                    // A corrupt last block is reported by `scan_remainder`, which starts at its offset.
+                    if nth + 1 < blocks.len() {
+                        let (file, offset, reason) =
+                            (block.file(), block.offset, "the block body is corrupt");
                         survey.broken.push(Broken { file, offset, reason });
                     }
-                    found.remove(nth);
+                    blocks.remove(nth);
                 }
             }
         }
-        survey.live = found;
+        survey.live = blocks;
         Ok(())
     }
 
-    /// An orderly stop is the last thing that happened, and nothing hints at a start after it.
+    /// Returns whether the walk ended at a graceful shutdown and there is no sign of a later incarnation.
     fn has_ended(&self, disk: &mut dyn Disk, survey: &Survey) -> Result<bool, RecoverError> {
         let Some(last) = survey.live.last().filter(|last| last.header.flags & flags::CLEAN != 0) else {
             return Ok(false);
@@ -224,7 +246,8 @@ impl Ground {
             if head.as_ref().is_some_and(|head| is_newer(&head.header)) {
                 return Ok(false);
             }
-            // A start whose head is gone, copy and all, still has its second block.
+            // A later incarnation that lost both its head block and the copy can still be detected by its
+            // second block.
             let mut reader = self.reader(disk, number);
             reader.leaps = true;
             let at = HEAD_BYTES as u64;
@@ -240,7 +263,7 @@ impl Ground {
         Ok(true)
     }
 
-    /// Looks at every boundary behind the last block that was walked to, or at all if there is none.
+    /// Examines every block boundary after the last walked block, or in the whole WAL if there is none.
     fn search(&self, disk: &mut dyn Disk, survey: &mut Survey) -> Result<(), RecoverError> {
         let last = survey.live.last().map(|last| (last.segment, last.end()));
         for (&(number, _), head) in self.segments.iter().zip(&self.heads) {
@@ -250,7 +273,7 @@ impl Ground {
                 Some((segment, end)) if number == segment => {
                     scan_from(&mut reader, end, &self.known, survey)?;
                 }
-                _ => scan(&mut reader, head.clone(), &self.known, survey)?,
+                _ => scan_segment(&mut reader, head.clone(), &self.known, survey)?,
             }
         }
         Ok(())
@@ -258,11 +281,11 @@ impl Ground {
 
     fn reader<'a>(&self, disk: &'a mut dyn Disk, segment: u64) -> Reader<'a> {
         let nth = self.segments.binary_search_by_key(&segment, |&(number, _)| number);
-        Reader::new(disk, segment, self.segments[nth.expect("blocks lie in segments")].1)
+        Reader::new(disk, segment, self.segments[nth.expect("the segment is in the directory listing")].1)
     }
 }
 
-/// P as far as `found` tells.
-fn proven(found: &[Found]) -> u64 {
-    found.iter().map(|found| found.header.durable_upto).max().unwrap_or(0)
+/// Returns the durable watermark according to the given blocks.
+fn proven(blocks: &[Found]) -> u64 {
+    blocks.iter().map(|found| found.header.durable_upto).max().unwrap_or(0)
 }

@@ -1,14 +1,16 @@
-//! The records inside a block: one frame each, in the order in which they were pushed.
+//! Encoding and decoding of frames, the records that make up the body of a WAL block.
 //!
-//! A frame has no checksum of its own; its block has. Decoding checks every length all the same, because a
-//! checksum does not tell our mistakes from our intentions.
+//! Frames are stored in the order in which they were pushed. [`super::layout`] shows their bytes. A frame has
+//! no checksum of its own, because the block's checksum covers it. Decoding still validates every length,
+//! since a correct checksum does not rule out a bug in the writer.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::layout::FRAME_BYTES;
 use super::{Entry, EntryId};
 
-/// Payload of a start frame: cut number, promised index, promised term.
+/// The payload size of a segment start frame: the cut block number, and the index and term of the recovery
+/// target.
 pub(super) const START_PAYLOAD_BYTES: usize = 24;
 
 mod kind {
@@ -20,44 +22,48 @@ mod kind {
     pub const SEAL: u8 = 6;
 }
 
-/// One record of the log.
+/// One record in a WAL block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// A raft entry; it follows the last one of the log.
+    /// A Raft entry, which directly follows the previous last entry of the Raft log.
     Entry(Entry),
-    /// The configuration in force, opaque here.
+    /// The current Raft configuration, which the WAL does not interpret.
     ConfState(Bytes),
-    /// All entries after this one are void.
+    /// Discards all entries after the given one.
     Truncate(EntryId),
-    /// The state now stands at this entry, by a snapshot; all entries before and after are void.
+    /// Records that a Raft snapshot replaces the log. All earlier frames' entries are discarded, and the log
+    /// continues after the given entry.
     SnapshotMark(EntryId),
-    /// Opens a segment.
+    /// The first frame of a segment's head block.
     Start(Start),
-    /// Nothing: the block is there for its header.
+    /// An empty frame, in a block that is written only for the information in its header.
     Seal,
 }
 
-/// What the first block of a segment says of the log before it.
+/// Describes the state of the WAL at the beginning of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Start {
-    /// Blocks of earlier starts from this number on do not count.
+    /// The first block number that is cut off. Blocks of earlier incarnations with this number or a higher
+    /// one are superseded and are ignored by recovery.
     pub cut: u64,
-    /// Last entry kept.
+    /// The last entry of the Raft log at this point.
     pub last: EntryId,
-    /// What the member had promised beyond `last` and lost, if it is recovering.
+    /// If the member is recovering from data loss, the highest index and term that it may have acknowledged.
+    /// See [`super::recover::RecoveryStatus::Recovering`].
     pub promised: Option<EntryId>,
 }
 
-/// A frame that contradicts itself, although its block's checksum is right.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A frame that cannot be decoded although the checksum of its block is correct.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the frame at offset {offset} {reason}")]
 pub struct BadFrame {
-    /// Offset in the body.
+    /// The offset of the frame within the block's body, in bytes.
     pub offset: usize,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub reason: &'static str,
 }
 
-/// Bytes an entry with `data_len` bytes takes in a block.
+/// Returns the encoded size of an entry with `data_len` bytes of data.
 pub(super) const fn entry_bytes(data_len: usize) -> usize {
     FRAME_BYTES + data_len
 }
@@ -97,25 +103,30 @@ fn put_head(body: &mut BytesMut, kind: u8, entry_kind: u8, len: usize, id: Entry
     let mut head = [0; FRAME_BYTES];
     head[0] = kind;
     head[1] = entry_kind;
-    head[4..8].copy_from_slice(&u32::try_from(len).expect("entries are bounded").to_le_bytes());
+    head[4..8].copy_from_slice(&u32::try_from(len).expect("a frame is smaller than 4 GiB").to_le_bytes());
     head[8..16].copy_from_slice(&id.index.to_le_bytes());
     head[16..24].copy_from_slice(&id.term.to_le_bytes());
     body.extend_from_slice(&head);
 }
 
-/// Decodes a block's body; payloads are shared, not copied.
+/// Decodes the body of a block. The payloads of the frames share the memory of `body`.
+///
+/// # Errors
+///
+/// Returns [`MalformedFrame`] if a frame is truncated, has an unknown kind, or has the wrong length for its
+/// kind.
 pub fn decode(body: &Bytes) -> Result<Vec<Frame>, BadFrame> {
     let mut frames = Vec::new();
     let mut at = 0;
     while at < body.len() {
         let bad = |reason| BadFrame { offset: at, reason };
-        let head = body.get(at..at + FRAME_BYTES).ok_or(bad("is cut off in its head"))?;
+        let head = body.get(at..at + FRAME_BYTES).ok_or(bad("has a truncated header"))?;
         let len = u32::from_le_bytes(head[4..8].try_into().expect("four bytes")) as usize;
         let u64_at = |from: usize| u64::from_le_bytes(head[from..from + 8].try_into().expect("eight bytes"));
         let id = EntryId { index: u64_at(8), term: u64_at(16) };
         let payload_at = at + FRAME_BYTES;
         if len > body.len() - payload_at {
-            return Err(bad("is longer than its block"));
+            return Err(bad("extends past the end of its block"));
         }
         let payload = body.slice(payload_at..payload_at + len);
         frames
@@ -190,19 +201,19 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_decode_or_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode(&Bytes::from(bytes));
         }
     }
 
     #[test]
-    fn lengths_are_checked() {
+    fn truncated_and_unknown_frames_are_rejected() {
         let mut body = BytesMut::new();
         put_conf_state(&mut body, b"voters");
         let whole = body.freeze();
         for (bytes, reason) in [
-            (whole.slice(..20), "is cut off in its head"),
-            (whole.slice(..whole.len() - 1), "is longer than its block"),
+            (whole.slice(..20), "has a truncated header"),
+            (whole.slice(..whole.len() - 1), "extends past the end of its block"),
             (Bytes::from_static(&[9; 24]).slice(..0), ""),
             (Bytes::from([&[7, 0, 0, 0], &[0; 20][..]].concat()), "has an unknown kind or a wrong length"),
         ] {

@@ -1,7 +1,7 @@
-//! Reports on a log for an operator, and cuts a damaged one.
+//! Offline tools that check a WAL and truncate a corrupt one.
 //!
-//! `kontiki utl log check` prints a [`Report`]; `kontiki utl log cut` is [`cut`]. Both judge by the very
-//! rules of recovery: what they call damaged is what a server refuses to start with.
+//! `kontiki utl log check` prints the [`Report`] from [`check`], and `kontiki utl log cut` calls [`cut`].
+//! Both apply the same rules as recovery, so they agree with the server about what counts as corruption.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,70 +15,79 @@ use super::scan::{Broken, Found, Survey, survey};
 use super::{EntryId, Identity, open};
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op};
 
-/// What one segment holds.
+/// A summary of one WAL segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentReport {
-    /// Its file.
+    /// The segment's file.
     pub file: FileName,
-    /// Length in bytes.
+    /// The length of the file, in bytes.
     pub len: u64,
-    /// Numbers of its first and last accepted block.
+    /// The numbers of the first and last block that recovery accepts, if there are any.
     pub blocks: Option<(u64, u64)>,
-    /// Starts that wrote them.
+    /// The incarnations that wrote the accepted blocks.
     pub starts: BTreeSet<u64>,
-    /// How many entries it holds, truncated ones included.
+    /// The number of entries in the accepted blocks, including entries that were truncated later.
     pub entries: u64,
-    /// Lowest and highest index among them.
+    /// The lowest and highest index of those entries.
     pub indexes: Option<(u64, u64)>,
-    /// Where the log ended with it, if it says something of that.
+    /// The last entry of the Raft log at the end of this segment, if the segment changed it.
     pub end: Option<EntryId>,
-    /// Valid blocks that do not count: stale, cut off, or out of reach.
+    /// The number of valid blocks that recovery ignores because they are stale, superseded, or not reachable
+    /// through the chain.
     pub other_blocks: u64,
 }
 
-/// How the log ends.
+/// The overall result of checking a WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing acknowledged is missing. Blocks beyond the end, if any, are a torn tail.
+    /// No acknowledged data is missing. Any blocks after the end of the chain belong to a torn write.
     Sound {
-        /// Valid blocks that a start would cut.
+        /// The number of valid blocks after the end of the chain, which the next startup will discard.
         torn: u64,
     },
     /// Acknowledged data is missing.
     Damaged {
-        /// File of the first block that is missing.
+        /// The file that should contain the first missing block.
         file: FileName,
-        /// Its offset.
+        /// The offset of that block in the file, in bytes.
         offset: u64,
-        /// Its number.
+        /// The number of the first missing block.
         block: u64,
-        /// First entry that may be lost.
+        /// The index of the first entry that may be lost.
         from_index: u64,
-        /// Last entry that any valid block tells of.
+        /// The highest entry index recorded by the last accepted block or any valid block after it.
         to_index: u64,
     },
 }
 
-/// The state of a log.
+/// The findings of [`check`]. Its `Display` output is what `kontiki utl log check` prints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Whose it is, if any block tells.
+    /// The cluster and member that the WAL belongs to, or `None` if it has no valid head block.
     pub identity: Option<Identity>,
-    /// Its segments, oldest first.
+    /// A summary of each segment, oldest first.
     pub segments: Vec<SegmentReport>,
-    /// Number of spares.
+    /// The number of preallocated spare files.
     pub spares: usize,
-    /// Blocks up to this number were reported durable.
+    /// The highest block number that any valid block reports as durable.
     pub proven: u64,
-    /// Places where a block is torn or damaged. Those beyond the end are harmless.
+    /// The locations of torn or corrupt blocks. Torn blocks after the end of the chain are harmless.
     pub broken: Vec<Broken>,
-    /// What recovery would warn of.
+    /// The warnings that recovery would log about the chain of blocks.
     pub warnings: Vec<String>,
-    /// How it ends.
+    /// Whether acknowledged data is missing.
     pub verdict: Verdict,
 }
 
-/// Looks at the log and changes nothing. `applied` is the index's applied entry; with 0 all damage counts.
+/// Reads the entire WAL and reports on its condition, without modifying it.
+///
+/// `applied` is the index of the last entry in the checkpoint. Corruption at or below it is only a warning.
+/// Pass 0 to treat all corruption as data loss.
+///
+/// # Errors
+///
+/// Returns an error if a read fails, or if a segment is too large, has an unsupported format, or belongs to a
+/// different member than the others. Corruption is described in the report and is not an error.
 pub fn check(disk: &mut dyn Disk, applied: u64) -> Result<Report, RecoverError> {
     let survey = survey(disk, None)?;
     let chain = follow(&survey, applied);
@@ -148,9 +157,9 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.identity {
             Some(Identity { cluster, member }) => {
-                writeln!(f, "log of member {member:x} of cluster {cluster:x}")?
+                writeln!(f, "WAL of member {member:x} of cluster {cluster:x}")?
             }
-            None => writeln!(f, "no valid block")?,
+            None => writeln!(f, "no valid WAL block was found")?,
         }
         for segment in &self.segments {
             writeln!(f, "{segment}")?;
@@ -158,7 +167,7 @@ impl fmt::Display for Report {
         if let Some(end) = self.segments.iter().rev().find_map(|segment| segment.end) {
             writeln!(f, "the last entry is {} of term {}", end.index, end.term)?;
         }
-        writeln!(f, "{} spares, reported durable up to block {}", self.spares, self.proven)?;
+        writeln!(f, "{} spare files; blocks up to {} are recorded as durable", self.spares, self.proven)?;
         for Broken { file, offset, reason } in &self.broken {
             writeln!(f, "{file} offset {offset}: {reason}")?;
         }
@@ -173,14 +182,14 @@ impl fmt::Display for SegmentReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({} KiB): ", self.file, self.len >> 10)?;
         match self.blocks {
-            Some((first, last)) => write!(f, "blocks {first} to {last}, starts {:?}", self.starts)?,
-            None => write!(f, "no block that counts")?,
+            Some((first, last)) => write!(f, "blocks {first} to {last}, incarnations {:?}", self.starts)?,
+            None => write!(f, "no accepted blocks")?,
         }
         if let Some((low, high)) = self.indexes {
             write!(f, ", {} entries from {low} to {high}", self.entries)?;
         }
         if self.other_blocks > 0 {
-            write!(f, ", {} other blocks", self.other_blocks)?;
+            write!(f, ", {} ignored blocks", self.other_blocks)?;
         }
         Ok(())
     }
@@ -189,54 +198,47 @@ impl fmt::Display for SegmentReport {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Verdict::Sound { torn: 0 } => write!(f, "sound"),
+            Verdict::Sound { torn: 0 } => write!(f, "intact"),
             Verdict::Sound { torn } => {
-                write!(f, "sound; {torn} blocks after a torn write were never acknowledged and will be cut")
+                write!(f, "intact; {torn} unacknowledged blocks after a torn write will be discarded")
             }
             Verdict::Damaged { file, offset, block, from_index, to_index } => write!(
                 f,
-                "DAMAGED: block {block} at offset {offset} of {file} was acknowledged and is missing; a cut there \
-                 loses entries {from_index} to {to_index} and all later ones"
+                "CORRUPT: acknowledged block {block} at offset {offset} of {file} is missing; cutting the \
+                 WAL there discards entries {from_index} to {to_index} and all later ones"
             ),
         }
     }
 }
 
-/// Why a log was not cut.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The reason why [`cut`] failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CutError {
-    /// The copy has to go to an empty place.
+    /// The backup directory already contains this WAL segment.
+    #[error("the backup directory already contains {0}; move the earlier backup away and try again")]
     BackupInUse(FileName),
-    /// Copying failed; nothing was changed.
+    /// The backup copy could not be made. The WAL has not been modified.
+    #[error("cannot back up the WAL, so it was left unchanged: {0}")]
     Backup(DiskError),
-    /// Cutting failed.
-    Log(RecoverError),
+    /// The backup copy was made, but the WAL could not be truncated.
+    #[error("the WAL was backed up but could not be cut: {0}")]
+    Log(#[from] RecoverError),
 }
 
-impl fmt::Display for CutError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CutError::BackupInUse(file) => {
-                write!(f, "the backup directory already holds {file}; name an empty one")
-            }
-            CutError::Backup(error) => write!(f, "the log was not copied and not changed: {error}"),
-            CutError::Log(error) => write!(f, "the log was copied but could not be cut: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for CutError {}
-
-impl From<RecoverError> for CutError {
-    fn from(error: RecoverError) -> CutError {
-        CutError::Log(error)
-    }
-}
-
-/// Copies the log to `backup`, then cuts it at the first damage; on return both are durable.
+/// Copies the WAL to `backup` and then truncates it at the first corruption above the applied entry.
 ///
-/// A single member accepts the loss of whatever stood behind. A member of a group does not forget what it
-/// promised: it will start as Recovering. Returns what is left.
+/// Truncation starts a new incarnation, with the given `nonce`, that supersedes all blocks from the corrupt
+/// one onward. The copy and the truncation are both durable on return. The result describes the WAL that
+/// remains.
+///
+/// With [`Voters::Single`], the truncated entries are lost. With [`Voters::Multiple`], the WAL remembers what
+/// the member had acknowledged, and the member starts as
+/// [`Recovering`](super::recover::RecoveryStatus::Recovering).
+///
+/// # Errors
+///
+/// Returns [`CutError::BackupInUse`] or [`CutError::Backup`] if the copy cannot be made, and
+/// [`CutError::Wal`] if the WAL cannot be read or reopened.
 pub fn cut(
     disk: &mut dyn Disk,
     backup: &mut dyn Disk,
@@ -259,7 +261,7 @@ pub fn cut(
     Ok(recovered)
 }
 
-/// Bytes copied at a time.
+/// The number of bytes copied per read and write.
 const COPY_PIECE: u64 = 1 << 20;
 
 fn copy(disk: &mut dyn Disk, backup: &mut dyn Disk) -> Result<(), CutError> {

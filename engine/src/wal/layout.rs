@@ -1,7 +1,9 @@
-//! Where each byte of a log block is.
+//! The on-disk format of WAL segments and block headers.
 //!
-//! A segment is a file of whole blocks, the last 4 KiB of it excepted: those hold a second copy of the
-//! segment's first block, so that one damaged spot cannot hide which start wrote the segment.
+//! A segment is a sequence of blocks, each a multiple of 4 KiB long. The first one is the *head block*. The
+//! last 4 KiB of the file hold a copy of the head block, so that corruption in one place cannot destroy the
+//! record of which incarnation (process run) wrote the segment. The header field shown as `start` holds the
+//! incarnation number.
 //!
 //! ```text
 //!  segment   ┌──────┬───────┬───────┬─ ─ ─┬──────────────┬───────────┐
@@ -15,30 +17,35 @@
 //!            ┌───────┬────────┬───────┬─────────┬────────┬───────┬───────┬────────┬────────┬──────────┐
 //!            │ magic │ format │ flags │ cluster │ member │ start │ nonce │ number │ length │ previous │
 //!            └───────┴────────┴───────┴─────────┴────────┴───────┴───────┴────────┴────────┴──────────┘
-//!            64     72     80       88      96     104            112           116        120 124
-//!            ┌──────┬──────┬────────┬───────┬──────┬──────────────┬─────────────┬──────────┬───┬────────────┐
-//!            │ term │ vote │ commit │ first │ last │ durable_upto │ body length │ body CRC │ 0 │ header CRC │
-//!            └──────┴──────┴────────┴───────┴──────┴──────────────┴─────────────┴──────────┴───┴────────────┘
+//!            64     72     80       88            96           104
+//!            ┌──────┬──────┬────────┬─────────────┬────────────┬──────────────┐
+//!            │ term │ vote │ commit │ first_index │ last_index │ durable_upto │
+//!            └──────┴──────┴────────┴─────────────┴────────────┴──────────────┘
+//!            112           116        120 124
+//!            ┌─────────────┬──────────┬───┬────────────┐
+//!            │ body length │ body CRC │ 0 │ header CRC │
+//!            └─────────────┴──────────┴───┴────────────┘
 //!  frame     ┌──────┬────────────┬───┬────────┬───────┬──────┬─────────┐
 //!            │ kind │ entry kind │ 0 │ length │ index │ term │ payload │
 //!            └──────┴────────────┴───┴────────┴───────┴──────┴─────────┘
 //!            0      1            2   4        8       16     24
 //! ```
 //!
-//! All numbers are little endian. The header CRC covers the bytes before it, the body CRC the frames without
-//! the padding; both are CRC-32 (IEEE). `previous` is the header CRC of the block accepted before this one.
+//! All integers are little-endian. The header CRC covers the header bytes before it, and the body CRC covers
+//! the frames without the padding. Both are CRC-32 (IEEE). `previous` is the header CRC of the preceding
+//! block in the WAL.
 //!
-//! Versions: 1, the first. `magic` and `format` keep their places in every later one.
+//! Format 1 is the only format so far. Future formats must keep `magic` and `format` at the same offsets.
 
 use std::ops::Range;
 
 use super::{HardState, Identity};
 use crate::disk::BLOCK_SIZE;
 
-/// The format written, and the only one read.
+/// The format version that this code writes, and the only one that it reads.
 pub const FORMAT: u32 = 1;
 
-/// First bytes of every block.
+/// The first eight bytes of every block.
 pub const MAGIC: [u8; 8] = *b"KontiLog";
 
 const MAGIC_AT: Range<usize> = 0..8;
@@ -62,98 +69,103 @@ const BODY_CRC_AT: Range<usize> = after(&BODY_LENGTH_AT, 4);
 const RESERVED_AT: Range<usize> = after(&BODY_CRC_AT, 4);
 const HEADER_CRC_AT: Range<usize> = after(&RESERVED_AT, 4);
 
-/// Bytes of a block's header.
+/// The size of a block header, in bytes.
 pub const HEADER_BYTES: usize = HEADER_CRC_AT.end;
 
-/// Bytes of a frame before its payload.
+/// The size of a frame header, which precedes the frame's payload, in bytes.
 pub const FRAME_BYTES: usize = 24;
 
-/// Bytes of the block that opens each segment, and of its copy at the end.
+/// The size of a segment's head block, and of its copy at the end of the file, in bytes.
 pub const HEAD_BYTES: usize = BLOCK_SIZE;
 
-/// Longest configuration, in bytes: it must fit into a segment's first block.
+/// The maximum size of an encoded Raft configuration, in bytes. It must fit in a head block.
 pub const CONF_STATE_BYTES_MAX: usize = 2048;
 
-/// Longest segment recovery will read, in bytes.
+/// The size of the largest segment that recovery accepts, in bytes.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
-const _: () = assert!(HEADER_BYTES == 128, "the header grew or shrank");
-const _: () = assert!(HEADER_CRC_AT.start == 124, "the header CRC must cover all that stands before it");
+const _: () = assert!(HEADER_BYTES == 128, "the header size is part of the format");
+const _: () = assert!(HEADER_CRC_AT.start == 124, "the header CRC must be the last field");
 const _: () = assert!(
     HEADER_BYTES + 2 * FRAME_BYTES + super::frame::START_PAYLOAD_BYTES + CONF_STATE_BYTES_MAX <= HEAD_BYTES,
-    "a segment's first block must hold the start frame and the configuration"
+    "a head block must have space for the segment start frame and the configuration"
 );
 
 const fn after(before: &Range<usize>, len: usize) -> Range<usize> {
     before.end..before.end + len
 }
 
-/// `len` rounded up to whole blocks of the disk.
+/// Rounds `len` up to a multiple of [`BLOCK_SIZE`].
 pub const fn padded(len: usize) -> usize {
     len.next_multiple_of(BLOCK_SIZE)
 }
 
-/// Bits of a header's `flags`.
+/// The bits of [`Header::flags`].
 pub mod flags {
-    /// Written without syncing: nothing before this block is known durable.
+    /// The block was written without syncing, so it proves nothing about the durability of earlier blocks.
     pub const NO_FSYNC: u32 = 1;
-    /// The member had lost promises and has not yet caught up with them.
+    /// The member lost acknowledged data and had not yet recovered it when the block was written.
     pub const RECOVERING: u32 = 1 << 1;
-    /// The last block of an orderly stop.
+    /// The block is the last one written before a graceful shutdown.
     pub const CLEAN: u32 = 1 << 2;
-    /// The block before this one logs a configuration: who skips the frames of others reads those.
+    /// The previous block contains a configuration, so a scan that skips frames must read that block.
     pub const AFTER_CONF_STATE: u32 = 1 << 3;
 }
 
-/// What a block says of itself.
+/// The decoded header of a WAL block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Bits of [`flags`].
+    /// A combination of the bits in [`flags`].
     pub flags: u32,
-    /// Whose log this is.
+    /// The cluster and member that wrote the block.
     pub identity: Identity,
-    /// How often this log was opened for writing, this time included.
+    /// The number of times the WAL had been opened for writing, including the time that wrote this block.
     pub start: u64,
-    /// Random number of this start; tells our blocks from bytes that clients stored.
+    /// A random number chosen by this incarnation. Clients do not know it, so it distinguishes real blocks
+    /// from client data that looks like a block.
     pub nonce: u64,
-    /// Number of the block: grows through all starts, by one within a start.
+    /// The block number. It increases by one within an incarnation, and may skip ahead between incarnations.
     pub number: u64,
-    /// Bytes of the whole block, padding included; a multiple of 4096.
+    /// The size of the whole block including padding, in bytes. It is a multiple of 4096.
     pub length: u32,
-    /// Header CRC of the block accepted before this one; 0 for the first of all.
+    /// The header CRC of the preceding block, or 0 for the first block of a new WAL.
     pub previous: u32,
-    /// Term, vote and commit as of the end of this block.
+    /// The term, vote and commit index as of the end of this block.
     pub hard_state: HardState,
-    /// All entries below this index come from earlier blocks: the lowest index that this block writes or
-    /// truncates at, or `last_index + 1` when it does neither.
+    /// The lowest entry index that this block writes or truncates, or `last_index + 1` if it does neither.
+    /// All entries below this index come from earlier blocks.
     pub first_index: u64,
-    /// Last entry of the whole log as of the end of this block.
+    /// The index of the last entry of the Raft log as of the end of this block.
     pub last_index: u64,
-    /// Highest block number such that it and all before it were known durable when this block was submitted.
+    /// All blocks up to and including this number were known to be durable when this block was submitted.
     pub durable_upto: u64,
-    /// Bytes of the frames.
+    /// The total size of the frames, in bytes.
     pub body_length: u32,
-    /// CRC of the frames.
+    /// The CRC of the frames.
     pub body_crc: u32,
 }
 
-/// Why bytes are not a header of ours.
+/// The reason why bytes could not be decoded as a block header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeaderError {
-    /// Other bytes altogether, zeroes for instance.
+    /// The bytes do not start with [`MAGIC`], as in unwritten space, or are shorter than a header.
     NoMagic,
-    /// The magic is there but the checksum is wrong; the value is the format the bytes claim.
+    /// The magic is present but the checksum is wrong. The value is the unverified format field.
     Checksum(u32),
-    /// A block of another format; the value is the format.
+    /// The checksum is correct, but the block has this unsupported format version.
     Format(u32),
-    /// The checksum is right but numbers contradict each other.
+    /// The checksum is correct, but the lengths or counters are inconsistent.
     Lengths,
 }
 
 impl Header {
-    /// Writes the header into the first [`HEADER_BYTES`] of `block`; returns its CRC.
+    /// Encodes the header into the first [`HEADER_BYTES`] of `block` and returns the header CRC.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `block` is too short or the vote is for member 0, which is the encoding of no vote.
     pub fn encode(&self, block: &mut [u8]) -> u32 {
-        assert!(self.hard_state.vote != Some(0), "0 is no member id");
+        assert!(self.hard_state.vote != Some(0), "cannot encode a vote for member ID 0");
         block[MAGIC_AT].copy_from_slice(&MAGIC);
         put_u32(block, FORMAT_AT, FORMAT);
         put_u32(block, FLAGS_AT, self.flags);
@@ -178,7 +190,11 @@ impl Header {
         crc
     }
 
-    /// Reads the header at the beginning of `bytes` (at least [`HEADER_BYTES`]), and its CRC.
+    /// Decodes the header at the start of `bytes` and returns it with its CRC. The body is not verified.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`HeaderError`] if the bytes are not a valid header of the current format.
     pub fn decode(bytes: &[u8]) -> Result<(Header, u32), HeaderError> {
         if bytes.len() < HEADER_BYTES || bytes[MAGIC_AT] != MAGIC {
             return Err(HeaderError::NoMagic);
@@ -273,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_a_header_is_seen() {
+    fn every_flipped_header_bit_is_detected() {
         let mut bytes = [0; HEADER_BYTES];
         sample().encode(&mut bytes);
         for bit in 0..HEADER_BYTES * 8 {
@@ -284,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_under_a_good_checksum_are_refused() {
+    fn inconsistent_header_with_a_valid_checksum_is_rejected() {
         let refused = [
             Header { length: 8192, ..sample() },
             Header { length: 0, ..sample() },

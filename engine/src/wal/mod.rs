@@ -1,110 +1,103 @@
-//! The log: what this member has promised, on disk before anybody relies on it.
+//! The write-ahead log (WAL), which makes Raft entries and votes durable before they are acknowledged.
 //!
-//! Raft entries, votes, configurations and snapshot marks become frames, frames become blocks, blocks become
-//! writes with up to K in flight. A block is durable by its own completion and counts when all before it are
-//! durable too. Recovery tells a torn tail, which is cut, from damaged acknowledged data, which never is. The
-//! reasoning, and what is assumed of the disk, stand in `docs/internals/formats/wal.md`; the rules on storage faults follow
-//! "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018) in spirit.
+//! Raft entries, configurations and snapshot marks are encoded as *frames*. Frames are batched into *blocks*,
+//! whose headers also carry the Raft hard state. Each block is a single disk write, and several may be in
+//! flight at once. A block's contents may be acknowledged when it and all earlier blocks are durable. Blocks
+//! are stored in preallocated *segment* files and are never rewritten.
 //!
-//! Not here: what an entry means (the replica), who may vote (raft), how bytes reach a device (`disk`). The
-//! writer touches no file and no clock; recovery and opening block, because they run before any loop does.
+//! Recovery distinguishes a torn write at the end of the WAL, which is discarded, from corruption of
+//! acknowledged data, which is never discarded silently. The handling of storage faults follows the ideas of
+//! "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018). `docs/internals/formats/wal.md`
+//! explains the design and the assumptions about the disk.
+//!
+//! # Terms
+//!
+//! - An *incarnation* is one opening of the WAL for writing, normally one process run. Each has a number and
+//!   a random nonce, and begins a new segment.
+//! - The *head block* is the first block of a segment. It repeats the state that must outlive older segments.
+//!   A copy is stored at the end of the file.
+//! - The *applied entry* is the last entry included in the checkpoint of the index from which the member
+//!   starts. Entries up to it are no longer needed.
+//! - The *durable watermark* is the highest block number that any valid block header reports as durable. A
+//!   missing block above it is a torn write. A missing block at or below it is corruption.
+//! - A *seal* is an empty block that is written when the WAL becomes idle, to raise the durable watermark
+//!   over the last real block.
+//!
+//! # Modules
+//!
+//! At startup, [`recover()`] reads the WAL and [`open()`] returns a [`Writer`]. Both block on I/O, because
+//! they run before any event loop. The writer is a state machine that performs no I/O and reads no clock.
+//! [`layout`] and [`frame`] define the on-disk format, and [`inspect`] implements the offline tools.
+//!
+//! The WAL does not interpret entries (the replica does), decide on votes (Raft does), or access the device
+//! ([`crate::disk`] does).
 
 use bytes::Bytes;
 
-// Where each byte of a block is.
-pub mod layout;
-
-// The records inside a block.
-pub mod frame;
-
-// One block while it is filled.
 mod block;
-
-// What the next header and the next segment head repeat.
-mod tail;
-
-// Sizes and mode.
+mod chain;
 pub mod config;
-
-// Segments: placing blocks, zeroed files ahead, reuse behind.
+mod error;
+mod fast_scan;
+pub mod frame;
+pub mod inspect;
+pub mod layout;
+pub mod open;
+mod reader;
+pub mod recover;
+mod replay;
+mod scan;
 mod segment;
-
-// Group commit without input or output: frames in, disk operations out, a durable position back.
+mod tail;
 pub mod writer;
 
-// Why a log cannot be opened.
-mod error;
-
-// A segment's bytes, in large pieces.
-mod reader;
-
-// What valid blocks lie where: the evidence that recovery judges.
-mod scan;
-
-// The short way to the same evidence: what the index holds is not read.
-mod fast_scan;
-
-// Which of them count.
-mod chain;
-
-// Frames into the state they describe.
-mod replay;
-
-// From the files of a log to the state to go on from, or a refusal.
-pub mod recover;
-
-// Begins a new start: the fresh segment that must be durable before anything is served.
-pub mod open;
-
-// Reports on a log for an operator, and cuts a damaged one.
-pub mod inspect;
-
-/// Whose log it is; blocks of anybody else do not count.
+/// The cluster and member that a WAL belongs to. Every block header records them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Identity {
-    /// Cluster id.
+    /// The cluster ID.
     pub cluster: u64,
-    /// Member id, never 0.
+    /// The member ID, which is never 0.
     pub member: u64,
 }
 
-/// Names an entry; index 0 stands before the first.
+/// Identifies a Raft entry by index and term. Index 0 denotes the position before the first entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId {
-    /// Its place in the log.
+    /// The entry's index in the Raft log.
     pub index: u64,
-    /// The term in which it was proposed.
+    /// The term in which the entry was proposed.
     pub term: u64,
 }
 
-/// A raft entry, opaque here.
+/// A Raft entry. The WAL stores its kind and data without interpreting them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The term in which it was proposed.
+    /// The term in which the entry was proposed.
     pub term: u64,
-    /// Its place in the log; the first is 1.
+    /// The entry's index in the Raft log, starting at 1.
     pub index: u64,
-    /// What sort of entry, in raft's own numbers.
+    /// The entry type, as encoded by the Raft layer.
     pub kind: u8,
-    /// Its content.
+    /// The entry's payload.
     pub data: Bytes,
 }
 
 impl Entry {
-    /// Its name.
+    /// Returns the entry's index and term.
     pub fn id(&self) -> EntryId {
         EntryId { index: self.index, term: self.term }
     }
 }
 
-/// What raft must not forget besides entries.
+/// The Raft state that must be persisted in addition to the entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// Current term.
+    /// The member's current term.
     pub term: u64,
-    /// Whom this member voted for in that term.
+    /// The member that this member voted for in the current term, if any.
     pub vote: Option<u64>,
-    /// Highest index known committed; a hint, never ahead of what is durable somewhere.
+    /// The highest index known to be committed. This is only a hint: it may lag behind the true commit index,
+    /// but it never exceeds what is durable on some member.
     pub commit: u64,
 }
 

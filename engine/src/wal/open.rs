@@ -1,8 +1,8 @@
-//! Begins a new start: the fresh segment that must be durable before anything is served.
+//! Opens a recovered WAL for writing by starting a new incarnation in a new segment.
 //!
-//! Every start writes into a segment of its own, whether the last stop was orderly or not. So no block is
-//! ever rewritten, a write of a dead process that lands late hits nothing of ours, and the head of each
-//! start's first segment, with the nonce that makes its blocks known, is where clients' bytes never reach.
+//! Every incarnation gets its own segment, whether or not the previous one shut down gracefully. This has
+//! three benefits. No block is ever rewritten. A delayed write from a dead process cannot overwrite a new
+//! block. The incarnation's nonce is stored in a head block, a location that never holds client data.
 
 use bytes::{Bytes, BytesMut};
 
@@ -14,11 +14,21 @@ use super::tail::{Author, Tail};
 use super::writer::Writer;
 use crate::disk::{Disk, Durability, FileName, Op};
 
-/// Opens the log for writing after [`super::recover()`], in a fresh segment whose head is durable on return.
+/// Opens the WAL for writing, given the result of [`super::recover()`].
 ///
-/// `nonce` is a random number of this start, never shown to clients. Blocks; creates a segment if there is no
-/// spare (a new data directory: 4 MiB). The directory is synced on the way, which makes the names of all kept
-/// segments durable too.
+/// This function blocks until a new segment and its head block are durable. It also syncs the WAL directory,
+/// which makes the names of all retained segments durable. In a new data directory, the segment has
+/// [`Config::segment_bytes_first`] bytes (4 MiB by default).
+///
+/// `nonce` must be a fresh random number that is never revealed to clients.
+///
+/// # Errors
+///
+/// Returns [`RecoverError::Disk`] if a disk operation fails.
+///
+/// # Panics
+///
+/// Panics if the sizes in `config` are inconsistent or its depth is out of range.
 pub fn open(
     disk: &mut dyn Disk,
     recovered: &Recovered,
@@ -31,7 +41,7 @@ pub fn open(
     let active = fresh_segment(disk, recovered, &config, &mut files)?;
     let mut tail = Tail {
         author: Author { identity: recovered.identity, start: recovered.start + 1, nonce },
-        // The head has the number after this one.
+        // `finish_block` increments this, so the head block gets the number `next_block`.
         number: recovered.next_block - 1,
         header_crc: recovered.header_crc,
         hard_state: recovered.hard_state,
@@ -52,7 +62,7 @@ pub fn open(
     Ok(Writer::new(config, space, tail))
 }
 
-/// The copy first: once the head is there, so is its stand-in.
+/// Writes a head block and its copy. The copy goes first, so that it exists whenever the head block does.
 fn write_head(disk: &mut dyn Disk, active: Segment, data: Bytes) -> Result<(), RecoverError> {
     let file = FileName::Log(active.number);
     let durability = Durability::Synced;
@@ -61,7 +71,8 @@ fn write_head(disk: &mut dyn Disk, active: Segment, data: Bytes) -> Result<(), R
     Ok(())
 }
 
-/// Spares long enough for this configuration; others, such as one whose creation was cut short, are removed.
+/// Returns the spare files whose size suits `config`, and deletes the others, such as a file whose creation
+/// was interrupted.
 fn usable_spares(
     disk: &mut dyn Disk,
     recovered: &Recovered,
@@ -79,14 +90,20 @@ fn usable_spares(
     Ok(usable)
 }
 
-/// Length of a start's own segment. The next one has more room; but a start may never write more than its head, and a member that
-/// is started again and again, for want of a majority, makes no checkpoint that would let them go.
+/// The size of the first segment of each incarnation after the first, in bytes. Later segments are larger.
+///
+/// It is small because an incarnation may never write more than its head block. A member that restarts
+/// repeatedly without a quorum takes no checkpoints, so it cannot delete these segments.
 const START_BYTES: u64 = 64 << 10;
 
-/// Creates one. Where there is no room for that, takes a spare, or else a segment that was made ready and not used.
+/// Provides the first segment of the new incarnation.
 ///
-/// An unused segment may hold blocks that a power cut left behind a gap. Nothing rests on them, unless the member is
-/// Recovering: then they may be the only witnesses of what it promised, until the new head is durable.
+/// Normally this creates a small file. If the disk is full, or the WAL is new, it takes a spare file, then an
+/// unused segment, and as a last resort creates a file of `segment_bytes_first` bytes.
+///
+/// An unused segment may contain blocks that follow a gap in the chain. They are normally irrelevant. For a
+/// recovering member, however, they may be the only record of what it acknowledged until the new head block
+/// is durable, so the segment is not reused in that case.
 fn fresh_segment(
     disk: &mut dyn Disk,
     recovered: &Recovered,
@@ -110,7 +127,7 @@ fn fresh_segment(
     } else if let Some(spare) = files.spares.pop() {
         spare
     } else if recovered.standing == Standing::Sound && files.unused.last().is_some_and(long_enough) {
-        let segment = files.unused.pop().expect("just seen");
+        let segment = files.unused.pop().expect("an unused segment was just found");
         let spare = Spare { number: spare_number, len: segment.len };
         disk.run(Op::Rename { from: FileName::Log(segment.number), to: FileName::LogSpare(spare.number) })?;
         spare

@@ -1,7 +1,7 @@
-//! A segment's bytes, read front to back in large pieces.
+//! Buffered sequential reading of a WAL segment.
 //!
-//! A device gives a mebibyte in one read much sooner than in 256; a caller that goes on in small steps gets
-//! them out of the piece at hand.
+//! One read of 1 MiB is much faster than 256 reads of 4 KiB, so the reader reads ahead and serves small
+//! requests from its buffer.
 
 use bytes::Bytes;
 
@@ -9,34 +9,39 @@ use super::layout::{HEAD_BYTES, HEADER_BYTES, Header};
 use super::recover::RecoverError;
 use crate::disk::{self, BLOCK_SIZE, Disk, FileName};
 
-/// Bytes read at a time.
+/// The number of bytes read at a time when readahead is enabled.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// The part of a segment that holds blocks.
+/// Reads the part of a segment that holds blocks, which excludes the copy of the head block.
 pub(super) struct Reader<'a> {
     disk: &'a mut dyn Disk,
     pub segment: u64,
-    /// Where blocks end: the copy of the head lies behind.
+    /// The offset at which the blocks end and the copy of the head block begins.
     pub end: u64,
-    /// The caller leaps: reads are as short as possible.
+    /// Whether to read as little as possible, because the caller is skipping over large blocks.
     pub leaps: bool,
     piece_at: u64,
     piece: Bytes,
 }
 
 impl<'a> Reader<'a> {
-    /// For a segment of `len` bytes, which need not make sense.
+    /// Creates a reader for a segment file of `len` bytes. Any length is accepted, even an invalid one.
     pub fn new(disk: &'a mut dyn Disk, segment: u64, len: u64) -> Reader<'a> {
         let whole_blocks = len / BLOCK_SIZE as u64 * BLOCK_SIZE as u64;
         let end = whole_blocks.saturating_sub(HEAD_BYTES as u64);
         Reader { disk, segment, end, leaps: false, piece_at: 0, piece: Bytes::new() }
     }
 
-    /// `len` bytes from `at` on, which must lie before the end; whatever else the read brings comes next.
+    /// Returns `len` bytes at offset `at`, reading from the disk if they are not buffered. The range must not
+    /// extend past `self.end`.
     pub fn bytes(&mut self, at: u64, len: usize) -> Result<Bytes, RecoverError> {
         let is_here = at >= self.piece_at && at + len as u64 <= self.piece_at + self.piece.len() as u64;
         if !is_here {
-            assert!(at + len as u64 <= self.end, "{len} bytes at {at} lie beyond the end {}", self.end);
+            assert!(
+                at + len as u64 <= self.end,
+                "read of {len} bytes at {at} exceeds the segment end {}",
+                self.end
+            );
             let piece = if self.leaps { BLOCK_SIZE as u64 } else { PIECE_BYTES };
             let piece = piece.max(len as u64).min(self.end - at);
             self.piece = disk::read(self.disk, FileName::Log(self.segment), at, piece as usize)?;
@@ -46,7 +51,8 @@ impl<'a> Reader<'a> {
         Ok(self.piece.slice(from..from + len))
     }
 
-    /// The frames of the block at `at`, if they are what `header` says.
+    /// Returns the body of the block at `at`, or `None` if the block does not fit in the segment or the body
+    /// does not match the checksum in `header`.
     pub fn body(&mut self, at: u64, header: &Header) -> Result<Option<Bytes>, RecoverError> {
         if at + u64::from(header.length) > self.end {
             return Ok(None);

@@ -1,24 +1,27 @@
-//! From the files of a log to the state to go on from, or a refusal.
+//! Recovers the Raft state from the WAL at startup, or reports why that is not safe.
 //!
-//! The story:
-//! 1. The survey finds the valid blocks, those apart that the index makes needless. P is the greatest
-//!    `durable_upto` among them.
-//! 2. The chain: from the first segment's head, each block must follow the one before by number and the CRC
-//!    of its header, or be the head of a later start that cut exactly here. One in the wrong place counts.
-//! 3. At the first block b that is missing: b > P is a torn tail, and the log ends before b. b <= P is
-//!    damage. If the next valid block needs no entry above the applied one, the index holds all that was
-//!    lost: the log before it is dropped and the chain goes on there. Otherwise acknowledged data is gone: a
-//!    single member refuses, a member of a group keeps what stands before b and is [`Standing::Recovering`].
-//! 4. The accepted blocks are replayed into entries, configuration and hard state.
-//! 5. Kept is not durable: what was read may sit in a cache only, so every segment is synced before anybody
-//!    relies on it. The directory is synced when [`super::open()`] renames the fresh segment.
+//! Recovery has five steps:
+//!
+//! 1. Scan the segments for valid blocks, skipping those that the checkpoint makes
+//!    unnecessary. The highest `durable_upto` in their headers is the *durable watermark*.
+//! 2. Follow the chain from the first head block. Each block must follow its predecessor by
+//!    block number and header CRC, or be the head block of a later incarnation that cut the WAL at exactly
+//!    that point. A block is accepted even if the disk wrote it to the wrong location.
+//! 3. Classify the first missing block. If it is above the watermark, it is a torn write and the WAL ends
+//!    before it. Otherwise it is corruption. If the checkpoint contains all entries that were lost, the chain
+//!    resumes at the next valid block. If not, acknowledged data is gone: the only voter of a cluster fails
+//!    to start, and any other member keeps the blocks before the gap and becomes
+//!    [`RecoveryStatus::Recovering`].
+//! 4. Replay the accepted blocks to obtain the entries, configuration and hard state.
+//! 5. Sync every segment. After a process crash, the data that was just read may exist only in a cache. The
+//!    directory is synced later, when [`super::open()`] renames the new segment.
 
 use bytes::Bytes;
 
 use super::chain::{Chain, follow};
-pub use super::error::RecoverError;
+pub use super::error::{RecoverError, ReplayError};
 use super::fast_scan::survey_above;
-use super::frame::{self, BadFrame};
+use super::frame;
 use super::layout::flags;
 use super::replay::{Replay, Replayed};
 use super::scan::{Body, Found, Survey, read_heads};
@@ -27,89 +30,106 @@ use super::{Entry, EntryId, HardState, Identity};
 use crate::disk::{Disk, FileName, Op};
 use crate::seeded::{self, Bug};
 
-/// Who else holds copies of the data.
+/// Specifies whether other members hold copies of the data, which determines how data loss is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Voters {
-    /// Nobody: what is lost here is lost.
+    /// This member is the only voter, so lost entries cannot be fetched again.
     Single,
-    /// Other members.
+    /// Other voters exist, so lost entries can be fetched again from the leader.
     Group,
 }
 
-/// Whether this member may act on its word.
+/// Whether the member still has everything that it acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// Nothing that was promised is missing.
+    /// No acknowledged entry or vote is missing.
     Sound,
-    /// Promises up to `promised` were made and are lost: no votes, no counting acks, no reads until the
-    /// member has matched the leader beyond it.
+    /// Acknowledged entries or votes have been lost.
+    ///
+    /// Until its log matches the leader's beyond `recovery_target`, the member must not vote or serve reads,
+    /// and its acknowledgements must not count toward a quorum.
     Recovering {
-        /// Highest index and term that any valid block proves.
+        /// The highest index and the highest term that the member is known to have acknowledged.
         promised: EntryId,
     },
 }
 
-/// What the log says.
+/// The state recovered from a WAL. Pass it to [`super::open()`] to continue writing.
 #[derive(Clone, Debug)]
 pub struct Recovered {
-    /// Whose log it is.
+    /// The cluster and member that the WAL belongs to.
     pub identity: Identity,
-    /// Term and vote as last logged, commit clamped to the last entry.
+    /// The last term and vote that were written. The commit index is clamped to the range from the applied
+    /// entry to the last entry.
     pub hard_state: HardState,
-    /// The configuration as last logged; `None` in a new log, or when damage cost the prefix that had it: the
-    /// index knows the one it has applied.
+    /// The last Raft configuration that was written.
+    ///
+    /// This is `None` for a new WAL, or if the part of the WAL that held it was dropped because of
+    /// corruption. The checkpoint then provides the configuration as of the applied entry.
     pub conf_state: Option<Bytes>,
-    /// The entry before the first of `entries`: the applied one.
+    /// The applied entry, which directly precedes the first of `entries`.
     pub boundary: EntryId,
-    /// Entries above the boundary, without a gap.
+    /// The consecutive entries after `boundary`.
     pub entries: Vec<Entry>,
-    /// Whether promises are missing.
+    /// Whether acknowledged data is missing.
     pub standing: Standing,
-    /// The last stop was orderly and nothing is missing.
+    /// Whether the previous process shut down gracefully and recovery found no problems.
     pub clean: bool,
-    /// There was no log, or none whose first block had become durable.
+    /// Whether the WAL is new: there were no segments, or the first block never became durable.
     pub fresh: bool,
-    /// What an operator should know, in sentences.
+    /// Messages for the operator about problems that recovery tolerated.
     pub warnings: Vec<String>,
-    /// Number of the newest start; the next one is one more.
+    /// The highest incarnation number found. The next incarnation uses this number plus one.
     pub start: u64,
-    /// Number for the next block: above all that were ever seen.
+    /// The number for the next block, which is higher than any block number found.
     pub next_block: u64,
-    /// The first block number that does not count any more.
+    /// The block number after that of the last accepted block. The next incarnation supersedes all existing
+    /// blocks from this number onward.
     pub cut: u64,
-    /// Header CRC of the last accepted block.
+    /// The header CRC of the last accepted block.
     pub(super) header_crc: u32,
-    /// Segments that hold accepted blocks, oldest first.
+    /// The segments to retain, oldest first: those with accepted blocks, and any that precede them.
     pub segments: Vec<Segment>,
-    /// Segments that hold none: made ready and never used, or cut off. They are used again as soon as the
-    /// next start is durable, before any other.
+    /// Later segments that hold no accepted block, because they were prepared but never written or were cut
+    /// off. They are recycled before any other segment once the new head block is durable.
     pub unused: Vec<Segment>,
-    /// Spares.
+    /// The preallocated spare files.
     pub spares: Vec<Spare>,
 }
 
 impl Recovered {
-    /// The last entry, or the boundary if there is none.
+    /// Returns the last entry of the Raft log, which is `boundary` if `entries` is empty.
     pub fn last(&self) -> EntryId {
         self.entries.last().map_or(self.boundary, Entry::id)
     }
 }
 
-/// Whose log lies here, if any. Reads the heads of the segments only.
+/// Returns the cluster and member that the WAL belongs to, or `None` if it has no valid head block. Only head
+/// blocks are read.
+///
+/// # Errors
+///
+/// Returns an error if a read fails, or if a segment is too large or has an unsupported format.
 pub fn identity(disk: &mut dyn Disk) -> Result<Option<Identity>, RecoverError> {
     let survey = Survey::of_files(disk.list()?);
     let heads = read_heads(disk, &survey.segments)?;
     Ok(heads.into_iter().flatten().next().map(|head| head.header.identity))
 }
 
-/// Reads the log. `applied` is what the durable index has applied; entries up to there are not needed any
-/// more.
+/// Recovers the Raft state from the WAL on `disk`.
 ///
-/// A log that ends below `applied` is missing its end: harmless data-wise, but a member of a group may have
-/// lost a vote with it and is Recovering. A tool that makes a data directory out of a snapshot therefore
-/// opens the log once itself, as a single member.
+/// `applied` is the last entry contained in the checkpoint. Little of the WAL up to that entry is read. This
+/// function blocks on I/O, and does not modify the WAL except to sync its segments.
 ///
-/// Blocks, reads what lies above `applied` and little else, and changes nothing but to sync what it keeps.
+/// If the WAL ends before `applied`, its end has been lost. No key-value data is missing, but a vote may be,
+/// so a member with [`Voters::Multiple`] becomes [`RecoveryStatus::Recovering`]. To avoid that, a tool that
+/// builds a data directory from a snapshot must open the WAL once with [`Voters::Single`].
+///
+/// # Errors
+///
+/// Returns a [`RecoverError`] if a disk operation fails, or if the WAL belongs to another member, has an
+/// unsupported format, is malformed, or does not match the checkpoint. With [`Voters::Single`], any loss of
+/// acknowledged entries is also an error.
 pub fn recover(
     disk: &mut dyn Disk,
     identity: Identity,
@@ -130,15 +150,18 @@ pub fn recover(
     Ok(recovered)
 }
 
-/// What to do when acknowledged data is missing.
+/// Specifies how recovery handles the loss of acknowledged data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Policy {
+    /// Return an error.
     Refuse,
+    /// Continue as [`RecoveryStatus::Recovering`].
     Recover,
-    /// An operator accepts the loss.
+    /// Continue with the remaining data, because an operator has accepted the loss.
     Accept,
 }
 
+/// Performs all steps of recovery except the final sync, handling data loss according to `policy`.
 pub(super) fn judge(
     disk: &mut dyn Disk,
     identity: Identity,
@@ -174,13 +197,18 @@ pub(super) fn judge(
     };
     let mut hard_state = newest.map(|found| found.header.hard_state).unwrap_or_default();
     if loss && let Some(later) = survey.end(newest).max_by_key(|header| header.number) {
-        // The newest vote that can still be read: never vote differently in that term.
+        // Use the newest term and vote that are still readable, even if they come after the gap, so that the
+        // member never casts a different vote in that term.
         hard_state = later.hard_state;
     }
     hard_state.commit = hard_state.commit.clamp(applied.index, replayed.last.index);
     let stopped = newest.is_some_and(|found| found.header.flags & flags::CLEAN != 0);
     if newest.is_some_and(|found| found.header.flags & flags::NO_FSYNC != 0) && !stopped {
-        warnings.push("the last start ran without fsync: what it acknowledged may be missing".into());
+        warnings.push(
+            "the previous process ran with --unsafe-no-fsync and did not shut down gracefully; \
+             acknowledged writes may be missing"
+                .into(),
+        );
     }
     let whole = newest.is_some_and(|newest| survey.end(Some(newest)).count() == 1);
     let (segments, unused) = sort_segments(&survey, &accepted, applied.index);
@@ -204,7 +232,8 @@ pub(super) fn judge(
     })
 }
 
-/// What a member that holds the only copy cannot accept.
+/// Returns an error if there is any evidence that acknowledged entries are missing. This applies to a member
+/// that holds the only copy of the data.
 fn refuse_loss(
     survey: &Survey,
     newest: Option<&Found>,
@@ -213,10 +242,10 @@ fn refuse_loss(
 ) -> Result<(), RecoverError> {
     let last = replayed.last.index;
     if let Some((file, offset, block)) = damage {
-        return Err(RecoverError::Damaged { file, offset, block, index: last + 1 });
+        return Err(RecoverError::Corrupt { file, offset, block, index: last + 1 });
     }
     if let Some(promised) = replayed.promised {
-        return Err(RecoverError::StillRecovering { promised });
+        return Err(RecoverError::StillRecovering { acknowledged: promised });
     }
     let commit = survey.end(newest).map(|header| header.hard_state.commit).max().unwrap_or(0);
     if commit > last {
@@ -225,7 +254,8 @@ fn refuse_loss(
     Ok(())
 }
 
-/// What was promised and is not here: by this loss, by an earlier one, or both.
+/// Returns the highest index and term that the member may have acknowledged, if data was lost in this
+/// recovery (`loss`) or in an earlier one that the member has not yet recovered from.
 fn lost_promise(survey: &Survey, newest: Option<&Found>, loss: bool, replayed: &Replayed) -> Option<EntryId> {
     if !loss {
         return replayed.promised;
@@ -238,14 +268,17 @@ fn lost_promise(survey: &Survey, newest: Option<&Found>, loss: bool, replayed: &
     })
 }
 
-/// Number of the block that wrote the applied entry, unless it wrote more.
+/// Returns the number of the block that wrote the applied entry, provided that the Raft log ended at that
+/// entry after the block. A block with later entries is replayed in full anyway.
 fn holder(accepted: &[Found], applied: u64) -> Option<u64> {
     let newest = accepted.iter().map(|found| &found.header).rfind(|header| header.first_index <= applied)?;
     (newest.last_index == applied).then_some(newest.number)
 }
 
-/// A block at or below the applied entry, of which the header is enough. The one that holds the applied entry is
-/// read for its term: it shows whether log and index belong together. Should it be damaged, that does no harm.
+/// Replays a block at or below the applied entry using only its header.
+///
+/// If the block holds the applied entry, its body is read as well, to check that the entry has the same term
+/// as in the checkpoint. The check is skipped if that body is corrupt.
 fn pass_block(
     disk: &mut dyn Disk,
     found: &Found,
@@ -262,23 +295,23 @@ fn pass_block(
     Ok(())
 }
 
+/// Decodes the frames of a block and replays them.
 fn replay_block(disk: &mut dyn Disk, found: &Found, replay: &mut Replay) -> Result<(), RecoverError> {
     if found.header.flags & flags::RECOVERING == 0 {
         replay.caught_up();
     }
-    let malformed =
-        |reason: String| RecoverError::Malformed { file: found.file(), offset: found.offset, reason };
+    let malformed = |reason| RecoverError::Malformed { file: found.file(), offset: found.offset, reason };
     let body = found.read_body(disk)?;
-    let body = body.ok_or_else(|| malformed("it changed while it was read".into()))?;
-    let frames = frame::decode(&body)
-        .map_err(|BadFrame { offset, reason }| malformed(format!("the frame at {offset} {reason}")))?;
+    let body = body.ok_or_else(|| malformed(ReplayError::Changed))?;
+    let frames = frame::decode(&body).map_err(|error| malformed(ReplayError::Frame(error)))?;
     for frame in frames {
         replay.frame(frame).map_err(malformed)?;
     }
     Ok(())
 }
 
-/// The segments, each with the highest entry that it or one before it holds, and those that hold nothing.
+/// Splits the segments into retained and unused ones. Each retained segment gets the highest entry index in
+/// it or in any earlier segment.
 fn sort_segments(survey: &Survey, accepted: &[Found], applied: u64) -> (Vec<Segment>, Vec<Segment>) {
     let first_kept = accepted.first().map_or(0, |found| found.segment);
     let mut max_index = 0;
@@ -286,7 +319,8 @@ fn sort_segments(survey: &Survey, accepted: &[Found], applied: u64) -> (Vec<Segm
     for &(number, len) in &survey.segments {
         let highest = accepted.iter().filter(|f| f.segment == number).map(|f| f.header.last_index).max();
         match highest {
-            // A damaged prefix: the index holds what it held.
+            // The segment precedes the chain because it was skipped or corrupt. The checkpoint contains its
+            // entries.
             None if number < first_kept => kept.push(Segment { number, len, max_index: applied }),
             None => unused.push(Segment { number, len, max_index: 0 }),
             Some(highest) => {

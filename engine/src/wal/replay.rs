@@ -1,38 +1,44 @@
-//! The accepted blocks, frame by frame, into the state they describe.
+//! Replays the frames of the accepted WAL blocks to rebuild the Raft log and configuration.
+//!
+//! Only entries after the *applied entry*, the last one in the checkpoint, are kept. Replay also verifies
+//! that the WAL and the checkpoint agree on that entry's term and that no entries are missing between them.
 
 use bytes::Bytes;
 
 use super::frame::{Frame, Start};
-use super::recover::RecoverError;
+use super::recover::{RecoverError, ReplayError};
 use super::{Entry, EntryId};
 
-/// State as of the frames seen so far.
+/// The state built from the frames replayed so far.
 pub(super) struct Replay {
     applied: EntryId,
-    /// Term of the applied entry according to the log.
+    /// The term that the WAL records for the applied entry, if it is known.
     applied_term: Option<u64>,
+    /// The last entry of the Raft log, which may be below the applied entry.
     last: Option<EntryId>,
+    /// The consecutive entries after the applied entry.
     entries: Vec<Entry>,
     conf_state: Option<Bytes>,
     promised: Option<EntryId>,
-    /// The start whose blocks are being taken in.
+    /// The incarnation that wrote the block being replayed.
     start: u64,
-    /// One with a mark that the index never reached. What it logged behind that does not exist either: it waited for the state
-    /// to be installed, acknowledged nothing, and ended.
+    /// An incarnation that wrote a snapshot mark above the applied entry. It exited before the snapshot was
+    /// installed and acknowledged nothing after the mark, so its remaining frames are ignored.
     ignored: Option<u64>,
+    /// The number of entries that were ignored for that reason.
     dropped_after_mark: u64,
 }
 
-/// What the log adds to the index.
+/// The result of replay: the Raft state that the WAL adds to the checkpoint.
 pub(super) struct Replayed {
     pub entries: Vec<Entry>,
     pub last: EntryId,
     pub conf_state: Option<Bytes>,
     pub promised: Option<EntryId>,
-    /// The log ends below the applied entry.
+    /// Whether the WAL ends before the applied entry.
     pub behind: bool,
-    /// The term of the entry that the log has where the index applied one of a later term: what replaced it is lost, and the
-    /// log is as good as one that ends below.
+    /// The WAL's term for the applied index, if it is lower than the checkpoint's. The block that replaced
+    /// that entry has been lost, so the WAL is treated as ending before the applied entry.
     pub stale: Option<u64>,
 }
 
@@ -51,20 +57,26 @@ impl Replay {
         }
     }
 
-    /// The blocks from here on were written by this start.
+    /// Sets the incarnation that wrote the following blocks.
     pub fn begin(&mut self, start: u64) {
         self.start = start;
     }
 
-    /// The blocks from here on say that nothing promised is missing.
+    /// Clears the recovery target. Called for each block that does not have the `RECOVERING` flag.
     pub fn caught_up(&mut self) {
         self.promised = None;
     }
 
-    /// Takes in a block of which only the header was read: it wrote from entry `first` on, and after it the log
-    /// ends at `last`, which is not above the applied entry. The term of that one does not matter any more.
+    /// Replays a block of which only the header was read.
+    ///
+    /// The block wrote entries from index `first` and left the Raft log ending at `last`, which must not be
+    /// above the applied entry. The term of `last` is unknown, and is not needed.
     pub fn end_below(&mut self, first: u64, last: u64) {
-        assert!(last <= self.applied.index, "{last} lies above the applied entry {:?}", self.applied);
+        assert!(
+            last <= self.applied.index,
+            "skipped a block that ends at entry {last}, above {:?}",
+            self.applied
+        );
         self.entries.clear();
         self.last = Some(EntryId { index: last, term: 0 });
         if first <= self.applied.index {
@@ -72,7 +84,8 @@ impl Replay {
         }
     }
 
-    /// What the frames of a block that [`Replay::end_below`] passed over say of the applied entry.
+    /// Records the term of the applied entry if it is among `frames`, which belong to a block that was passed
+    /// to [`Replay::skip_block`].
     pub fn witness(&mut self, frames: &[Frame]) {
         for frame in frames {
             match frame {
@@ -84,8 +97,8 @@ impl Replay {
         }
     }
 
-    /// Takes in one frame; a contradiction is returned in words.
-    pub fn frame(&mut self, frame: Frame) -> Result<(), String> {
+    /// Replays one frame. Fails if it is an entry that does not follow the previous one.
+    pub fn frame(&mut self, frame: Frame) -> Result<(), ReplayError> {
         if self.ignored == Some(self.start) {
             self.dropped_after_mark += u64::from(matches!(frame, Frame::Entry(_)));
             return Ok(());
@@ -108,16 +121,16 @@ impl Replay {
         Ok(())
     }
 
-    fn entry(&mut self, entry: Entry) -> Result<(), String> {
+    fn entry(&mut self, entry: Entry) -> Result<(), ReplayError> {
         let id = entry.id();
         if let Some(last) = self.last
             && (id.index != last.index.saturating_add(1) || id.term < last.term)
         {
-            return Err(format!("entry {id:?} follows {last:?}"));
+            return Err(ReplayError::EntryOrder { entry: id, previous: last });
         }
         self.see(id);
         if id.index > self.applied.index {
-            // What stands behind a gap is of no use; `finish` refuses the log.
+            // An entry after a gap cannot be used. `finish` reports the gap if it is still there.
             if id.index == self.reach().saturating_add(1) {
                 self.entries.push(entry);
             }
@@ -125,12 +138,12 @@ impl Replay {
         Ok(())
     }
 
-    /// The entry up to which index and log together lack none.
+    /// Returns the highest index up to which the checkpoint and the WAL together contain every entry.
     fn reach(&self) -> u64 {
         self.entries.last().map_or(self.applied.index, |entry| entry.index)
     }
 
-    /// The log ends at `keep`.
+    /// Discards the entries after `keep` and makes it the last entry.
     fn end_at(&mut self, keep: EntryId) {
         let kept = self.entries.partition_point(|entry| entry.index <= keep.index);
         self.entries.truncate(kept);
@@ -144,10 +157,11 @@ impl Replay {
         }
     }
 
-    /// The result, with the boundary checked against the index.
+    /// Checks the replayed state against the checkpoint and returns it.
     pub fn finish(mut self, warnings: &mut Vec<String>) -> Result<Replayed, RecoverError> {
         let applied = self.applied;
-        // At one index terms only grow, and what is applied is final.
+        // An entry is only ever replaced by one of a higher term, and never after it has been applied. A
+        // higher term in the WAL therefore means that the WAL and the checkpoint do not belong together.
         if let Some(term) = self.applied_term.filter(|&term| term > applied.term) {
             return Err(RecoverError::Mismatch { applied, term });
         }
@@ -158,19 +172,20 @@ impl Replay {
         }
         if self.dropped_after_mark > 0 {
             warnings.push(format!(
-                "{} entries after a snapshot that was never installed are dropped",
+                "discarded {} WAL entries that follow a Raft snapshot that was never installed",
                 self.dropped_after_mark
             ));
         }
         let last = self.last.unwrap_or_default();
         let reach = self.reach();
         if last.index > reach {
-            return Err(RecoverError::Gap { reach, last: last.index });
+            return Err(RecoverError::Gap { last_available: reach, last: last.index });
         }
         let behind = last.index < applied.index;
         if behind {
             warnings.push(format!(
-                "the log ends at entry {}, the index has applied {}: the log's end was lost, the data was not",
+                "the WAL ends at entry {} but the checkpoint contains entries up to {}; the end of the \
+                 WAL was lost, and its entries are taken from the checkpoint",
                 last.index, applied.index
             ));
         }

@@ -1,12 +1,13 @@
-//! What valid blocks lie where: the evidence that recovery judges.
+//! Finds the valid blocks in the WAL's segments. [`super::chain`] then decides which of them to accept.
 //!
-//! A survey looks at each 4 KiB boundary that is not inside a valid block. A block is evidence when header and
-//! body have the right checksums, cluster and member are ours and its nonce is *known*: it stands in a segment
-//! head, which is a place that clients' bytes never reach. Without the nonce, bytes that a client stored could
-//! pass for a block once the real one around them is damaged.
+//! A scan examines every 4 KiB boundary that is not inside a valid block. A block is valid if its header and
+//! body checksums are correct, it has the expected cluster and member IDs, and its nonce is *known*, meaning
+//! that it appears in a head block. Client data is never stored at the location of a head block. Without the
+//! nonce check, a value that imitates a block could be mistaken for one after the real block around it was
+//! corrupted.
 //!
-//! [`survey`] reads every segment; that is for `utl log`. Recovery takes the shorter way of [`super::fast_scan`],
-//! which leaves out what cannot change its judgement.
+//! [`full_scan`] reads every segment and is used by `kontiki utl log check`. Recovery uses
+//! [`super::fast_scan`], which skips data that cannot affect the result.
 
 use std::collections::BTreeSet;
 
@@ -20,34 +21,38 @@ use super::segment::Spare;
 use super::{EntryId, Identity};
 use crate::disk::{self, BLOCK_SIZE, Disk, FileName};
 
-/// A valid block.
+/// A block that a scan found to be valid, together with its location.
 #[derive(Clone, Debug)]
 pub(super) struct Found {
     pub header: Header,
     pub header_crc: u32,
-    /// Number of the segment.
+    /// The number of the segment that contains the block.
     pub segment: u64,
-    /// Where the block stands: where it belongs, unless the drive wrote it to the wrong place.
+    /// The offset of the block in the segment. After a misdirected write, this is not where the writer placed
+    /// it.
     pub offset: u64,
-    /// Where it was read: elsewhere only for a head whose copy stands in for it.
+    /// The offset from which the block was read. It differs from `offset` only for a head block that was read
+    /// from its copy.
     pub read_at: u64,
-    /// What it says of the log before, if it is the head of a segment.
+    /// The segment start frame, if this is a head block.
     pub start: Option<Start>,
     pub body: Body,
 }
 
-/// What is known of a block's frames.
+/// The extent to which the body of a block has been read.
 #[derive(Clone, Debug)]
 pub(super) enum Body {
-    /// They were not looked at: the index holds what they did, and the block is known to have been durable.
+    /// The body was skipped, because the checkpoint contains its entries and the block is known to have been
+    /// durable.
     Unread,
-    /// Their checksum is right.
+    /// The checksum of the body was verified, but the bytes were not kept.
     Right,
-    /// The same, and here they are.
+    /// The checksum of the body was verified, and these are its bytes.
     Here(Bytes),
 }
 
 impl Found {
+    /// Returns the offset directly after the block.
     pub fn end(&self) -> u64 {
         self.offset + u64::from(self.header.length)
     }
@@ -56,7 +61,7 @@ impl Found {
         FileName::Log(self.segment)
     }
 
-    /// Its frames, if they are what the header says.
+    /// Returns the body, reading it from the disk if necessary, or `None` if its checksum is wrong.
     pub fn read_body(&self, disk: &mut dyn Disk) -> Result<Option<Bytes>, RecoverError> {
         if let Body::Here(body) = &self.body {
             return Ok(Some(body.clone()));
@@ -66,54 +71,59 @@ impl Found {
         Ok((crc32fast::hash(&body) == self.header.body_crc).then_some(body))
     }
 
-    /// It is a head that voids `other`.
+    /// Returns whether this is the head block of a later incarnation that cut the WAL at or before `other`.
     pub fn cuts(&self, other: &Found) -> bool {
         let start = self.header.start;
         self.start.is_some_and(|Start { cut, .. }| other.header.start < start && other.header.number >= cut)
     }
 
-    /// Place in the row of all bytes of the log.
+    /// Returns the segment number and offset, which order blocks by their location in the WAL.
     pub fn place(&self) -> (u64, u64) {
         (self.segment, self.offset)
     }
 }
 
-/// A place where a block began once and no valid one does now.
+/// The location of a torn or corrupt block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
-    /// Which file.
+    /// The segment that contains the block.
     pub file: FileName,
-    /// Where in it.
+    /// The offset of the block in the file, in bytes.
     pub offset: u64,
-    /// What is wrong.
+    /// A description of the problem.
     pub reason: &'static str,
 }
 
-/// All that can be told without judging it.
+/// The blocks and files found by a scan of the WAL, before any recovery decision is made.
 #[derive(Default)]
 pub(super) struct Survey {
-    /// Whose log it is, if known.
+    /// The cluster and member that the WAL belongs to, if known.
     pub identity: Option<Identity>,
-    /// Numbers and lengths of the segments, in order.
+    /// The number and length in bytes of each segment, in ascending order.
     pub segments: Vec<(u64, u64)>,
-    /// Number of the first segment looked at; the index holds all that those before it did.
+    /// The number of the first segment that was scanned. The checkpoint contains the entries of all earlier
+    /// segments.
     pub first_segment: u64,
     pub spares: Vec<Spare>,
-    /// Valid blocks in order of place, void ones left out.
+    /// The valid blocks that are not superseded, ordered by location.
     pub live: Vec<Found>,
-    /// Valid blocks that a later start has cut off.
+    /// The valid blocks that a later incarnation cut off.
     pub void: Vec<Found>,
     pub broken: Vec<Broken>,
-    /// Blocks with right checksums, our identity and an unknown nonce from a start later than any known one:
-    /// the heads of their segment are gone, or a client forged them.
+    /// The locations of blocks that have correct checksums and the expected identity, but an unknown nonce
+    /// and an incarnation later than any known one. Either their segment's head block and its copy were lost,
+    /// or they are client data that imitates a block.
     pub orphans: Vec<(FileName, u64)>,
-    /// Highest start and number that any block with a known nonce carries, void ones and torn heads included.
+    /// The highest incarnation number in any block with a known nonce, including superseded blocks and torn
+    /// head blocks.
     pub start_max: u64,
+    /// The highest block number in any block with a known nonce, including superseded blocks and torn head
+    /// blocks.
     pub number_max: u64,
 }
 
 impl Survey {
-    /// Nothing but the names.
+    /// Creates a result that lists the segments and spare files, and has no blocks yet.
     pub fn of_files(files: Vec<(FileName, u64)>) -> Survey {
         let mut survey = Survey::default();
         for (file, len) in files {
@@ -128,45 +138,51 @@ impl Survey {
         survey
     }
 
-    /// What heads and chain say of each other, once all blocks are there.
+    /// Removes torn head blocks and superseded blocks from `live`. Call this after all blocks have been
+    /// found.
     pub fn judge_heads(&mut self) {
         self.drop_torn_heads();
         self.set_void_apart();
     }
 
-    /// Remembers how far numbers have grown.
+    /// Updates the highest incarnation and block numbers with those of `header`.
     pub fn note(&mut self, header: &Header) {
         self.start_max = self.start_max.max(header.start);
         self.number_max = self.number_max.max(header.number);
     }
 
-    /// A copy stands in for a head that was durable once, not for one that a power cut tore.
+    /// Drops head blocks that were read from their copy, unless they are known to have been durable. The copy
+    /// may replace a head block that was corrupted later, but not one that was torn.
     fn drop_torn_heads(&mut self) {
         let proven = self.proven();
         self.live.retain(|found| found.read_at == found.offset || found.header.number <= proven);
     }
 
-    /// What a later start has cut off counts no more.
+    /// Moves the blocks that a later incarnation cut off from `live` to `superseded`.
     fn set_void_apart(&mut self) {
         let heads: Vec<Found> = self.live.iter().filter(|found| found.start.is_some()).cloned().collect();
         let is_void = |found: &Found| heads.iter().any(|head| head.cuts(found));
         (self.void, self.live) = std::mem::take(&mut self.live).into_iter().partition(is_void);
     }
 
-    /// P: everything up to this block number was reported durable.
+    /// Returns the durable watermark: all blocks up to this number were reported as durable.
     pub fn proven(&self) -> u64 {
         self.live.iter().map(|found| found.header.durable_upto).max().unwrap_or(0)
     }
 
-    /// The newest accepted block and all valid ones after it: what the log once said of its end.
+    /// Returns the headers of `newest`, the last accepted block, and of all valid blocks with higher numbers.
+    /// They show how far the WAL once extended.
     pub fn end<'a>(&'a self, newest: Option<&'a Found>) -> impl Iterator<Item = &'a Header> + Clone {
         let number = newest.map_or(0, |found| found.header.number);
         let later = self.live.iter().filter(move |found| found.header.number > number);
         newest.into_iter().chain(later).map(|found| &found.header)
     }
 
-    /// Highest entry and term that `newest` and the blocks after it show to have been promised. Entries of blocks before
-    /// `since` do not count: a log that has come to hold one of that term holds none of earlier terms behind it.
+    /// Returns the highest entry index and the highest term recorded by `newest` and the valid blocks after
+    /// it. The member may have acknowledged anything up to them.
+    ///
+    /// The index ignores blocks written in a term below `min_term`, because a Raft log that contains an entry
+    /// of that term has no entries of lower terms after it.
     pub fn promised(&self, newest: Option<&Found>, since: u64) -> EntryId {
         let counts = |header: &&Header| header.hard_state.term >= since;
         EntryId {
@@ -176,7 +192,7 @@ impl Survey {
     }
 }
 
-/// Reads the whole log of `identity`, or of whoever wrote the first valid head.
+/// Scans every segment completely. If `identity` is `None`, it is taken from the first valid head block.
 pub(super) fn survey(disk: &mut dyn Disk, identity: Option<Identity>) -> Result<Survey, RecoverError> {
     let (mut survey, heads) = survey_heads(disk, identity)?;
     let Some(known) = Known::by(&survey, &heads) else {
@@ -184,13 +200,13 @@ pub(super) fn survey(disk: &mut dyn Disk, identity: Option<Identity>) -> Result<
     };
     for (&(number, len), head) in survey.segments.clone().iter().zip(heads) {
         let mut reader = Reader::new(disk, number, len);
-        scan(&mut reader, head, &known, &mut survey)?;
+        scan_segment(&mut reader, head, &known, &mut survey)?;
     }
     survey.judge_heads();
     Ok(survey)
 }
 
-/// Reads the heads, and makes sure that they are of one member.
+/// Lists the files, reads the head blocks, and verifies that they all belong to the same member.
 pub(super) fn survey_heads(
     disk: &mut dyn Disk,
     identity: Option<Identity>,
@@ -201,13 +217,14 @@ pub(super) fn survey_heads(
     survey.identity = identity.or(author);
     let ours = |found: &&Found| Some(found.header.identity) == survey.identity;
     if let Some(stranger) = heads.iter().flatten().find(|found| !ours(found)) {
-        return Err(RecoverError::Stranger { file: stranger.file(), found: stranger.header.identity });
+        return Err(RecoverError::WrongIdentity { file: stranger.file(), found: stranger.header.identity });
     }
     heads.iter().flatten().for_each(|head| survey.note(&head.header));
     Ok((survey, heads))
 }
 
-/// The head of each segment, from its copy when the first one is damaged.
+/// Reads the head block of each segment, falling back to its copy. The result is `None` for a segment in
+/// which neither is valid.
 pub(super) fn read_heads(
     disk: &mut dyn Disk,
     segments: &[(u64, u64)],
@@ -248,7 +265,8 @@ fn read_head(disk: &mut dyn Disk, number: u64, len: u64) -> Result<Option<Found>
             }
         }
     }
-    // A later format may have its checksum elsewhere; rot does not write the same number twice.
+    // A newer format may store its checksum elsewhere. If both copies fail the checksum but show the same
+    // unknown format number, that is a newer format and not bit rot.
     match formats[..] {
         [format, copy] if format == copy => Err(RecoverError::Format { file, format }),
         _ => Ok(None),
@@ -262,16 +280,17 @@ fn start_of(body: &Bytes) -> Option<Start> {
     }
 }
 
-/// What makes a block ours.
+/// The criteria by which a scan recognizes blocks of this WAL.
 pub(super) struct Known {
     pub identity: Identity,
+    /// The nonces of all valid head blocks.
     pub nonces: BTreeSet<u64>,
-    /// Newest start that a head tells of.
+    /// The highest incarnation number of any valid head block.
     start: u64,
 }
 
-/// Looks at every block boundary of one segment.
-pub(super) fn scan(
+/// Scans a whole segment, whose head block has already been read.
+pub(super) fn scan_segment(
     reader: &mut Reader,
     head: Option<Found>,
     known: &Known,
@@ -281,7 +300,7 @@ pub(super) fn scan(
         return scan_from(reader, 0, known, survey);
     };
     if head.read_at != 0 {
-        let reason = "the head is damaged or torn; its copy is not";
+        let reason = "the head block is corrupt or torn, but its copy is intact";
         survey.broken.push(Broken { file: head.file(), offset: 0, reason });
     }
     let end = head.end();
@@ -289,7 +308,7 @@ pub(super) fn scan(
     scan_from(reader, end, known, survey)
 }
 
-/// Looks at the block boundaries of a segment from `at` on.
+/// Examines every block boundary of a segment from offset `at` onward.
 pub(super) fn scan_from(
     reader: &mut Reader,
     mut at: u64,
@@ -316,17 +335,20 @@ pub(super) fn scan_from(
     Ok(())
 }
 
-/// What is at a block boundary.
+/// The contents found at a block boundary.
 pub(super) enum Seen {
+    /// Zeroes, or data that is not a block of this WAL.
     Nothing,
+    /// A torn or corrupt block, with a description of the problem.
     Broken(&'static str),
-    /// See [`Survey::orphans`].
+    /// See [`FullScan::orphans`].
     Orphan,
+    /// A valid block, with its header and header CRC.
     Block(Header, u32),
 }
 
 impl Known {
-    /// What `heads` make known; nothing if nobody knows whose log it is.
+    /// Derives the criteria from the head blocks. Returns `None` if the identity of the WAL is unknown.
     pub fn by(survey: &Survey, heads: &[Option<Found>]) -> Option<Known> {
         let heads = || heads.iter().flatten().map(|head| &head.header);
         Some(Known {
@@ -336,32 +358,35 @@ impl Known {
         })
     }
 
+    /// Classifies the data at offset `at` of a segment.
     pub fn look(&self, reader: &mut Reader, at: u64) -> Result<Seen, RecoverError> {
         let (header, crc) = match Header::decode(&reader.bytes(at, HEADER_BYTES)?) {
             Ok(decoded) => decoded,
-            Err(HeaderError::Checksum(_)) => return Ok(Seen::Broken("the header is damaged")),
+            Err(HeaderError::Checksum(_)) => return Ok(Seen::Broken("the block header is corrupt")),
             Err(_) => return Ok(Seen::Nothing),
         };
         if header.identity != self.identity {
             return Ok(Seen::Nothing);
         }
-        let known = self.nonces.contains(&header.nonce);
-        // A start whose heads are lost shows in the block behind them. Anywhere else this may be what a client stored, and
-        // there may be much of it.
-        if !known && (header.start <= self.start || at != HEAD_BYTES as u64) {
+        let nonce_is_known = self.nonces.contains(&header.nonce);
+        // An incarnation whose head block was lost is recognized by the block directly after the head block.
+        // At any other offset, a block with an unknown nonce may be client data, and there may be a great
+        // deal of it, so its body is not read.
+        if !nonce_is_known && (header.start <= self.start || at != HEAD_BYTES as u64) {
             return Ok(Seen::Nothing);
         }
         let whole = reader.body(at, &header)?.is_some();
         Ok(match whole {
-            true if known => Seen::Block(header, crc),
+            true if nonce_is_known => Seen::Block(header, crc),
             true => Seen::Orphan,
-            false if known => Seen::Broken("the body is damaged"),
+            false if nonce_is_known => Seen::Broken("the block body is corrupt"),
             false => Seen::Nothing,
         })
     }
 }
 
-/// The header of the block that `bytes` begin with, and its CRC, if both checksums are right.
+/// Returns the header and header CRC of the block at the start of `bytes`, if both of its checksums are
+/// correct.
 fn valid_block(bytes: &[u8]) -> Option<(Header, u32)> {
     let (header, crc) = Header::decode(bytes).ok()?;
     let body = bytes.get(HEADER_BYTES..HEADER_BYTES + header.body_length as usize)?;

@@ -1,11 +1,15 @@
-//! Segments: where the next block goes, zeroed files ahead of it, and reuse of those behind.
+//! Allocates space for WAL blocks, preallocates segment files, and recycles those that are no longer needed.
 //!
-//! Files are written with zeroes before use, because a synced write into allocated but unwritten extents also
-//! commits file system metadata (measured: half the rate). A file that is no longer needed is renamed to be a
-//! spare, and as many are kept as lie between checkpoints: a log that goes on as before neither makes nor removes one. Both keep
-//! the disk busy, and clients wait. PostgreSQL's estimate of its `max_wal_size` is the model.
+//! Files are filled with zeroes before use, because a synced write to allocated but unwritten extents must
+//! also commit file system metadata, which halved the write rate in measurements.
 //!
-//! One operation is under way at a time: a power cut then never leaves a hole in the row of segments.
+//! Creating and deleting files keeps the disk busy and delays clients. A segment that is no longer needed is
+//! therefore renamed to a *spare* and reused. Enough spares are kept for the data written between two
+//! checkpoints, so under a steady load no files are created or deleted. PostgreSQL recycles its WAL files by
+//! a similar estimate (see `max_wal_size`).
+//!
+//! Only one file operation is in flight at a time, so a power failure never leaves a gap in the sequence of
+//! segments.
 
 use std::collections::VecDeque;
 
@@ -15,77 +19,81 @@ use super::recover::Recovered;
 use crate::disk::{DiskError, FileName, Op};
 use crate::seeded::{self, Bug};
 
-/// A file of the log.
+/// A WAL segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// Number in the file name; grows with every segment taken into use.
+    /// The number in the file name. Later segments have higher numbers.
     pub number: u64,
-    /// Its length in bytes.
+    /// The length of the file, in bytes.
     pub len: u64,
-    /// Highest entry index it holds.
+    /// The highest entry index in this segment or any earlier one.
     pub max_index: u64,
 }
 
-/// A zero-written file that waits for its turn.
+/// A preallocated file that can become a segment. It contains zeroes, or stale blocks if it was recycled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spare {
-    /// Number in the file name; says nothing about order.
+    /// The number in the file name, which is unrelated to the order of segments.
     pub number: u64,
-    /// Its length in bytes.
+    /// The length of the file, in bytes.
     pub len: u64,
 }
 
-/// Files that no block needs.
+/// The files found at startup that hold no needed blocks and can be reused.
 pub(super) struct Files {
     pub spares: Vec<Spare>,
     pub unused: Vec<Segment>,
 }
 
-/// The files of a log that is open for writing.
+/// Manages the files of an open WAL. It performs no I/O itself, and returns the operations to execute from
+/// [`SegmentAllocator::poll`].
 pub(super) struct Space {
     segment_bytes: u64,
     shortest_segment: u64,
     ahead_bytes_min: u64,
+    /// The segment that is being written.
     active: Segment,
+    /// The offset of the next block in the active segment.
     offset: u64,
+    /// The segment that will become active next, if it is ready.
     next: Option<Segment>,
     spares: VecDeque<Spare>,
-    /// Segments that hold nothing since the last start. They go before any other: the oldest segment of a log
-    /// must be one of its chain.
+    /// Segments in which recovery accepted no block. They are recycled before any other, because the oldest
+    /// segment of the WAL must be part of the chain.
     unused: VecDeque<Segment>,
-    /// Segments before the active one, oldest first.
+    /// The segments before the active one, oldest first.
     retained: VecDeque<Segment>,
     next_log: u64,
     next_spare: u64,
-    /// Applied index of the newest durable checkpoint.
+    /// The applied index of the newest durable checkpoint.
     checkpoint: u64,
-    /// Applied index of the one before: segments up to here are free.
+    /// The applied index of the previous checkpoint. Segments with no later entries can be recycled.
     releasable: u64,
-    /// Bytes behind the active segment when the newest checkpoint came: the log will need as many again before the next one.
-    /// `None` where room is scarce: then nothing is kept for that.
+    /// The size of the retained segments at the newest checkpoint, which estimates how much space the WAL
+    /// will need before the next one. It is `None` when disk space is low, and then no extra spares are kept.
     cycle_bytes: Option<u64>,
     underway: Option<Work>,
-    /// The last attempt to create a spare found the disk full.
+    /// Whether the last attempt to create a spare failed because the disk was full.
     full: bool,
 }
 
-/// The operation under way.
+/// The purpose of the file operation that is in flight.
 #[derive(Clone, Copy, Debug)]
 enum Work {
-    /// A new spare.
+    /// Creates a new spare.
     Create(Spare),
-    /// The spare becomes the next segment.
+    /// Renames a spare to become the next segment.
     Promote(Segment),
-    /// The segment that is free becomes a spare.
+    /// Renames a segment that is no longer needed to become a spare.
     Recycle(Spare),
-    /// The segment that is free goes away.
+    /// Deletes a segment that is no longer needed.
     Remove,
-    /// So does a spare that is too short, or not needed where room is scarce.
+    /// Deletes a spare that is too small, or that is surplus while disk space is low.
     Discard,
 }
 
 impl Space {
-    /// `active` holds nothing but its head, which is durable.
+    /// Creates an allocator. The `active` segment must contain only its head block, which must be durable.
     pub fn new(config: &Config, active: Segment, recovered: &Recovered, files: Files) -> Space {
         let retained = &recovered.segments;
         let in_order = retained.windows(2).all(|pair| pair[0].number < pair[1].number);
@@ -110,7 +118,8 @@ impl Space {
         }
     }
 
-    /// A block of so many bytes is to be written. If none was that long, segments have room for it from here on.
+    /// Announces a block of `len` bytes. If it is the largest so far, future segments are made large enough
+    /// to hold it.
     pub fn expect_block(&mut self, len: usize) {
         let shortest = config::segment_for(len);
         if shortest > self.shortest_segment {
@@ -120,7 +129,8 @@ impl Space {
         }
     }
 
-    /// Takes `len` bytes of the active segment: file and offset, or `None` when it cannot hold them.
+    /// Allocates `len` bytes in the active segment for a block whose last entry is `max_index`. Returns the
+    /// file and offset, or `None` if the block does not fit.
     pub fn place(&mut self, len: usize, max_index: u64) -> Option<(FileName, u64)> {
         let len = len as u64;
         if self.offset + len > self.active.len - HEAD_BYTES as u64 {
@@ -135,8 +145,8 @@ impl Space {
         Some((FileName::Log(self.active.number), at))
     }
 
-    /// Goes on to the next segment, if one is ready; the caller writes its head at 0 and the copy of the head
-    /// at the returned offset.
+    /// Switches to the next segment, or returns `None` if it is not ready. The caller must write the head
+    /// block at offset 0 of the returned file, and its copy at the returned offset.
     pub fn advance(&mut self) -> Option<(FileName, u64)> {
         let next = self.next.take()?;
         self.retained.push_back(std::mem::replace(&mut self.active, next));
@@ -145,9 +155,11 @@ impl Space {
         Some((FileName::Log(next.number), next.len - HEAD_BYTES as u64))
     }
 
-    /// The next operation on files, if one is due. `nothing_behind`: the active segment's head is on disk, so
-    /// that older segments hold no longer the only copy of term, vote and configuration, and no write to them
-    /// is in flight.
+    /// Returns the next file operation, if one is needed and none is in flight.
+    ///
+    /// `may_recycle` must be true only if the active segment's head block is durable and no write to an older
+    /// segment is in flight. Until then, an older segment may hold the only copy of the term, vote and
+    /// configuration.
     pub fn poll(&mut self, nothing_behind: bool) -> Option<Op> {
         if self.underway.is_some() {
             return None;
@@ -157,6 +169,8 @@ impl Space {
         Some(op)
     }
 
+    /// Chooses the most urgent file operation: preparing the next segment, deleting surplus spares, recycling
+    /// or deleting a free segment, or creating a spare.
     fn due(&mut self, nothing_behind: bool) -> Option<(Work, Op)> {
         if self.next.is_none()
             && let Some(spare) = self.spares.pop_front()
@@ -192,7 +206,7 @@ impl Space {
         None
     }
 
-    /// A segment that nothing needs any more.
+    /// Returns the next segment that can be recycled or deleted.
     fn free_segment(&self, nothing_behind: bool) -> Option<Segment> {
         let released = |segment: &&Segment| nothing_behind && segment.max_index <= self.releasable;
         self.unused.front().or_else(|| self.retained.front().filter(released)).copied()
@@ -204,10 +218,12 @@ impl Space {
         }
     }
 
-    /// Reports the outcome of the operation [`Space::poll`] returned. A full disk is not a failure: what is
-    /// zeroed already is still there, and [`Space::needs_space`] says so in time.
+    /// Handles the outcome of the operation returned by [`SegmentAllocator::poll`], and passes on any error.
+    ///
+    /// A full disk while creating a spare is not an error. The space that is already preallocated remains
+    /// usable, and [`SegmentAllocator::needs_space`] reports the shortage.
     pub fn on_completed(&mut self, outcome: Result<(), DiskError>) -> Result<(), DiskError> {
-        let work = self.underway.take().expect("no operation on segments is under way");
+        let work = self.underway.take().expect("a segment operation completed, but none was in flight");
         match (work, outcome) {
             (Work::Create(_), Err(error)) if is_full(&error) => self.full = true,
             (_, Err(error)) => return Err(error),
@@ -223,50 +239,56 @@ impl Space {
         Ok(())
     }
 
-    /// A checkpoint up to `upto` is durable. What only the one before needed is free now: both checkpoints on
-    /// disk can still be opened. Where room `is_scarce`, the disk gets all of it back that is not needed at once.
+    /// Records a durable checkpoint with applied index `upto`.
+    ///
+    /// Only segments covered by the *previous* checkpoint become free, so that recovery can start from either
+    /// checkpoint on disk. If `low_on_space` is true, all files that are not needed immediately are deleted
+    /// instead of being kept as spares.
     pub fn release(&mut self, upto: u64, is_scarce: bool) {
-        assert!(upto >= self.checkpoint, "checkpoints went back from {} to {upto}", self.checkpoint);
+        assert!(upto >= self.checkpoint, "checkpoint index decreased from {} to {upto}", self.checkpoint);
         self.cycle_bytes = (!is_scarce).then(|| self.retained_bytes());
         self.releasable = if seeded::is(Bug::ReleaseLogEarly) { upto } else { self.checkpoint };
         self.checkpoint = upto;
         self.full = false;
     }
 
-    /// Tries again to create what a full disk refused.
+    /// Allows another attempt to create a spare after the disk was full.
     pub fn retry_space(&mut self) {
         self.full = false;
     }
 
-    /// The disk has no room for the zeroed space that should be ahead.
+    /// Returns whether preallocation has stopped because the disk is full.
     pub fn needs_space(&self) -> bool {
         self.full
     }
 
-    /// Bytes of all files.
+    /// Returns the total size of all WAL files, in bytes.
     pub fn total_bytes(&self) -> u64 {
         let behind: u64 = self.unused.iter().chain(&self.retained).map(|segment| segment.len).sum();
         behind + self.active.len + self.zeroed()
     }
 
-    /// Bytes of the segments behind the active one that are still needed. They count as a whole: a start that was killed
-    /// early leaves one that is nearly empty and takes as much of the disk.
+    /// Returns the total size of the segments before the active one that are still needed, in bytes. Each
+    /// counts in full, because a nearly empty segment left by a short-lived process occupies just as much
+    /// disk space.
     pub fn behind(&self) -> u64 {
         let needed = self.retained.iter().filter(|segment| segment.max_index > self.releasable);
         needed.map(|segment| segment.len).sum()
     }
 
-    /// Zeroed bytes that can still be written.
+    /// Returns the amount of preallocated space that has not been written yet, in bytes.
     pub fn ahead(&self) -> u64 {
         self.active.len - self.offset + self.zeroed()
     }
 
+    /// Returns the total size of the spares and the next segment, in bytes.
     fn zeroed(&self) -> u64 {
         let spares: u64 = self.spares.iter().map(|spare| spare.len).sum();
         spares + self.next.map_or(0, |segment| segment.len)
     }
 
-    /// As much ahead as is retained: a small log stays small, a busy one has two whole segments in reserve.
+    /// Returns how many bytes should be preallocated. The target equals the amount of WAL that is retained,
+    /// within limits, so a small WAL stays small and a busy one has two full segments in reserve.
     fn wanted(&self) -> u64 {
         (self.retained_bytes() + self.offset).clamp(self.ahead_bytes_min, self.wanted_max())
     }
@@ -275,8 +297,11 @@ impl Space {
         self.ahead_bytes_min.max(2 * self.segment_bytes)
     }
 
-    /// With so much ahead, a segment that is `free` goes. A cycle's worth, and a segment more if it began late in one, will be used
-    /// up before others are free, and then there must still be as much as is wanted.
+    /// Returns the amount of preallocated space at which the segment `free` is deleted instead of recycled.
+    ///
+    /// No other segment becomes free until the next checkpoint. By then the WAL will have used `cycle_bytes`,
+    /// plus one segment if the cycle began near the end of one, and the preallocation target must still be
+    /// met.
     fn kept_max(&self, free: Segment) -> u64 {
         self.cycle_bytes.map_or_else(|| self.wanted(), |cycle| self.wanted_max() + cycle + free.len)
     }
@@ -285,7 +310,7 @@ impl Space {
         self.retained.iter().map(|segment| segment.len).sum()
     }
 
-    /// Twice the largest there is, up to the configured size.
+    /// Returns the size for a new spare: twice that of the largest segment, up to the configured size.
     fn len_to_create(&self) -> u64 {
         let largest = self.retained.iter().map(|segment| segment.len).max().unwrap_or(0).max(self.active.len);
         (2 * largest).min(self.segment_bytes).max(self.shortest_segment)
@@ -334,18 +359,18 @@ mod tests {
         Space::new(&config(), active, &nothing(), Files { spares: Vec::new(), unused: Vec::new() })
     }
 
-    /// Carries out what is due; returns it in words.
+    /// Completes all pending file operations and returns their descriptions.
     fn settle(space: &mut Space) -> Vec<String> {
         let mut done = Vec::new();
         while let Some(op) = space.poll(true) {
             done.push(op.to_string());
-            assert!(space.poll(true).is_none(), "one operation at a time");
+            assert!(space.poll(true).is_none(), "only one operation may be in flight");
             space.on_completed(Ok(())).unwrap();
         }
         done
     }
 
-    /// Fills the active segment with blocks of one entry each, and goes on to the next.
+    /// Fills the active segment with one-entry blocks and switches to the next segment.
     fn fill(space: &mut Space, index: &mut u64) {
         while space.place(4096, *index).is_some() {
             *index += 1;
@@ -353,17 +378,17 @@ mod tests {
         space.advance().expect("the next segment is ready");
     }
 
-    /// Writes a block of one entry, in the next segment if this one is full.
+    /// Allocates a one-entry block, switching to the next segment if the active one is full.
     fn go_on(space: &mut Space, index: &mut u64) {
         *index += 1;
         if space.place(4096, *index).is_none() {
             space.advance().expect("the next segment is ready");
-            space.place(4096, *index).expect("it is empty");
+            space.place(4096, *index).expect("an empty segment has space for a block");
         }
     }
 
     #[test]
-    fn nearly_empty_segments_count_until_two_checkpoints_cover_them() {
+    fn nearly_empty_segments_count_in_full_until_two_checkpoints_cover_them() {
         let segments = [(1, 10), (2, 20), (3, 25)];
         let segments = segments.map(|(number, max_index)| Segment { number, len: 64 * KIB, max_index });
         let boundary = EntryId { index: 10, term: 1 };
@@ -379,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_double_and_a_small_log_stays_small() {
+    fn new_segments_double_in_size_and_are_created_on_demand() {
         let mut space = new_space();
         let ready = settle(&mut space);
         assert_eq!(
@@ -402,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_is_free_after_the_checkpoint_after_the_one_that_covers_it() {
+    fn segment_is_freed_one_checkpoint_after_the_checkpoint_that_covers_it() {
         let mut space = new_space();
         let mut index = 1;
         for _ in 0..2 {
@@ -414,17 +439,17 @@ mod tests {
         space.release(oldest.max_index, false);
         assert_eq!(settle(&mut space), Vec::<String>::new(), "the older checkpoint may still be needed");
         space.release(oldest.max_index, false);
-        assert!(space.poll(false).is_none(), "the new head is not durable yet");
+        assert!(space.poll(false).is_none(), "the new head block is not durable yet");
         assert_eq!(settle(&mut space)[0], "rename log/0000000000000001.log to log/0000000000000003.spare");
         assert_eq!(space.retained[0].number, 2);
         let next = space.retained[0];
         space.release(next.max_index, true);
         space.release(next.max_index, true);
-        assert_eq!(settle(&mut space), ["remove log/0000000000000002.log"], "room is scarce");
+        assert_eq!(settle(&mut space), ["remove log/0000000000000002.log"], "disk space is low");
     }
 
     #[test]
-    fn spares_that_are_not_needed_go_where_room_is_scarce() {
+    fn surplus_spares_are_deleted_when_disk_space_is_low() {
         let (mut space, mut index) = (new_space(), 0);
         for _ in 0..400 {
             settle(&mut space);
@@ -439,9 +464,10 @@ mod tests {
         assert!(!done.is_empty() && space.ahead() < kept && space.ahead() >= wanted, "{kept} of {wanted}");
     }
 
-    /// A log that went on evenly removed a segment and made another one each minute, and puts took up to a tenth of a second then.
+    /// Regression test: under a steady load, the WAL used to delete one segment and create another every
+    /// minute, which delayed puts by up to 100 ms.
     #[test]
-    fn a_log_that_goes_on_as_before_makes_and_removes_nothing() {
+    fn steady_load_creates_and_deletes_no_files() {
         for per_checkpoint in [10, 60, 100, 300] {
             let (mut space, mut index, mut late) = (new_space(), 0, Vec::new());
             for cycle in 0..200 {
@@ -459,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_no_failure_and_other_errors_are() {
+    fn full_disk_pauses_preallocation_and_other_errors_are_returned() {
         let error = |kind| Err(DiskError::new("create", &Error::from(kind)));
         let mut space = new_space();
         assert!(space.poll(true).is_some());
@@ -471,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_segments_go_before_any_other() {
+    fn unused_segments_are_recycled_first() {
         let mut recovered = nothing();
         recovered.segments = vec![Segment { number: 1, len: 64 * KIB, max_index: 5 }];
         let unused = vec![Segment { number: 2, len: 64 * KIB, max_index: 0 }];

@@ -1,4 +1,4 @@
-//! Where the log stands: what the next block's header and the next segment's head repeat.
+//! The state at the end of the WAL, from which the next block header and the next head block are built.
 
 use bytes::{Bytes, BytesMut};
 
@@ -7,24 +7,24 @@ use super::frame::{self, Start};
 use super::layout::{HEAD_BYTES, Header, flags};
 use super::{EntryId, HardState, Identity};
 
-/// State as of the last submitted block.
+/// The state of the WAL as of the last submitted block.
 pub(super) struct Tail {
     pub author: Author,
-    /// Number of that block.
+    /// The number of the last submitted block.
     pub number: u64,
     pub header_crc: u32,
     pub hard_state: HardState,
     pub last: EntryId,
-    /// Empty if none was ever logged.
+    /// The latest Raft configuration. It is empty if none has been written.
     pub conf_state: Bytes,
-    /// That block logged one.
+    /// Whether the last submitted block contains a configuration.
     pub after_conf_state: bool,
     pub promised: Option<EntryId>,
-    /// Position that is complete with that block.
+    /// The highest position that is durable once all submitted blocks are.
     pub position: u64,
 }
 
-/// Who writes: the constant part of every header.
+/// The header fields that are the same in every block of one incarnation.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Author {
     pub identity: Identity,
@@ -33,19 +33,24 @@ pub(super) struct Author {
 }
 
 impl Tail {
-    /// The block that opens a segment. Blocks of earlier starts from number `cut` on do not count.
+    /// Builds the head block of a new segment. It supersedes the blocks of earlier incarnations from number
+    /// `cut` onward.
     pub fn head_block(&self, buffer: BytesMut, cut: u64) -> Block {
         let mut block = Block::new(buffer, self.last, self.hard_state, self.position);
         frame::put_start(block.body(), &Start { cut, last: self.last, promised: self.promised });
         frame::put_conf_state(block.body(), &self.conf_state);
         block.promised = self.promised;
         block.light = true;
-        assert!(block.padded_len() == HEAD_BYTES, "a segment head of {} bytes", block.padded_len());
+        assert!(
+            block.padded_len() == HEAD_BYTES,
+            "head block has the wrong size: {} bytes",
+            block.padded_len()
+        );
         block
     }
 
-    /// Completes `block` as the next one and moves on to it; returns its bytes. `durable_upto` is `None` when
-    /// nothing is known to be durable.
+    /// Encodes `block` as the next block of the WAL, advances the tail to it, and returns its bytes.
+    /// `durable_upto` is `None` if the WAL is written without syncing.
     pub fn seal(&mut self, block: Block, durable_upto: Option<u64>) -> Bytes {
         let no_fsync = if durable_upto.is_none() { flags::NO_FSYNC } else { 0 };
         let recovering = if block.promised.is_some() { flags::RECOVERING } else { 0 };

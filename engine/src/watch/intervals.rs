@@ -1,17 +1,20 @@
-//! Intervals of keys, found by a key that lies in them: an AVL tree by first key, each node knowing the greatest end below it
-//! (Cormen et al., "Interval trees"; etcd's `pkg/adt` does the same on a red-black tree).
+//! An interval tree that finds all key ranges that contain a given key.
 //!
-//! Equal intervals share a node. The tree stores numbers for them and knows nothing of watchers.
+//! It is an AVL tree ordered by start key and then by end, in which each node also stores the greatest end in
+//! its subtree (Cormen et al., "Interval trees"). etcd's `pkg/adt` does the same with a red-black tree.
+//!
+//! Each distinct interval is stored once, with a number that the caller chooses. `keys` uses that number to
+//! identify a group of watchers.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// Where an interval ends: before a key, or nowhere.
+/// The exclusive upper bound of an interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// Before this key.
+    /// The interval ends before this key.
     Before(Arc<[u8]>),
-    /// All keys from the first on.
+    /// The interval contains every key from its start on.
     Unbounded,
 }
 
@@ -48,21 +51,21 @@ struct Node {
     first: Arc<[u8]>,
     end: End,
     number: u32,
-    /// Greatest end of this node and all below.
+    /// The greatest end in the subtree of this node, including its own.
     end_max: End,
     height: u8,
     left: Link,
     right: Link,
 }
 
-/// The tree.
+/// A set of distinct key intervals, each with a number.
 #[derive(Debug, Default)]
 pub struct Intervals {
     root: Link,
 }
 
 impl Intervals {
-    /// The number of an interval that is in the tree.
+    /// Returns the number of exactly this interval, if it is in the tree.
     pub fn find(&self, first: &[u8], end: &End) -> Option<u32> {
         let mut at = &self.root;
         while let Some(node) = at {
@@ -75,17 +78,25 @@ impl Intervals {
         None
     }
 
-    /// Adds an interval that is not in the tree.
+    /// Adds an interval.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the interval is already in the tree.
     pub fn insert(&mut self, first: Arc<[u8]>, end: End, number: u32) {
         self.root = Some(insert(self.root.take(), first, end, number));
     }
 
-    /// Removes an interval that is in the tree.
+    /// Removes an interval.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the interval is not in the tree.
     pub fn remove(&mut self, first: &[u8], end: &End) {
         self.root = remove(self.root.take(), first, end);
     }
 
-    /// Appends the numbers of all intervals that hold `key`.
+    /// Appends the numbers of all intervals that contain `key` to `found`. This is known as a stabbing query.
     pub fn stab(&self, key: &[u8], found: &mut Vec<u32>) {
         stab(&self.root, key, found);
     }
@@ -96,7 +107,7 @@ impl Node {
         (*first).cmp(&*self.first).then_with(|| end.cmp(&self.end))
     }
 
-    /// Recomputes what follows from the children.
+    /// Recomputes `height` and `end_max` from the children.
     fn update(&mut self) {
         self.height = 1 + height(&self.left).max(height(&self.right));
         let below = [&self.left, &self.right].into_iter().flatten().map(|node| &node.end_max);
@@ -122,7 +133,7 @@ fn insert(link: Link, first: Arc<[u8]>, end: End, number: u32) -> Box<Node> {
 }
 
 fn remove(link: Link, first: &[u8], end: &End) -> Link {
-    let mut node = link.expect("an interval that is removed is in the tree");
+    let mut node = link.expect("the interval to remove is in the tree");
     match node.order(first, end) {
         Ordering::Less => node.left = remove(node.left.take(), first, end),
         Ordering::Greater => node.right = remove(node.right.take(), first, end),
@@ -140,7 +151,7 @@ fn remove(link: Link, first: &[u8], end: &End) -> Link {
     Some(balance(node))
 }
 
-/// The node with the least first key, and what is left.
+/// Removes the smallest node from a subtree, and returns it together with the rebalanced remainder.
 fn take_least(mut node: Box<Node>) -> (Box<Node>, Link) {
     match node.left.take() {
         None => {
@@ -155,18 +166,18 @@ fn take_least(mut node: Box<Node>) -> (Box<Node>, Link) {
     }
 }
 
-/// Restores the balance of a node whose children are balanced and differ by at most two levels.
+/// Rebalances a node whose subtrees are balanced and differ in height by at most two.
 fn balance(mut node: Box<Node>) -> Box<Node> {
     node.update();
     let (left, right) = (height(&node.left), height(&node.right));
     if left > right + 1 {
-        let child = node.left.take().expect("the higher side is there");
+        let child = node.left.take().expect("the taller subtree is not empty");
         let leans_in = height(&child.right) > height(&child.left);
         node.left = Some(if leans_in { rotate_left(child) } else { child });
         return rotate_right(node);
     }
     if right > left + 1 {
-        let child = node.right.take().expect("the higher side is there");
+        let child = node.right.take().expect("the taller subtree is not empty");
         let leans_in = height(&child.left) > height(&child.right);
         node.right = Some(if leans_in { rotate_right(child) } else { child });
         return rotate_left(node);
@@ -175,7 +186,7 @@ fn balance(mut node: Box<Node>) -> Box<Node> {
 }
 
 fn rotate_left(mut node: Box<Node>) -> Box<Node> {
-    let mut up = node.right.take().expect("the side that rises is there");
+    let mut up = node.right.take().expect("a left rotation needs a right child");
     node.right = up.left.take();
     node.update();
     up.left = Some(node);
@@ -184,7 +195,7 @@ fn rotate_left(mut node: Box<Node>) -> Box<Node> {
 }
 
 fn rotate_right(mut node: Box<Node>) -> Box<Node> {
-    let mut up = node.left.take().expect("the side that rises is there");
+    let mut up = node.left.take().expect("a right rotation needs a left child");
     node.left = up.right.take();
     node.update();
     up.right = Some(node);
@@ -225,7 +236,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn finds_what_a_list_finds(steps in proptest::collection::vec((any::<bool>(), 0..20u8, 0..22u8), 1..200)) {
+        fn tree_stays_balanced_and_agrees_with_a_linear_search(
+            steps in proptest::collection::vec((any::<bool>(), 0..20u8, 0..22u8), 1..200),
+        ) {
             let (mut tree, mut list) = (Intervals::default(), BTreeMap::new());
             for (number, (add, first, last)) in steps.into_iter().enumerate() {
                 let known = list.contains_key(&(first, last));

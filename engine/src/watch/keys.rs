@@ -1,6 +1,7 @@
-//! Which watchers a key concerns: single keys by hash, ranges by an interval tree.
+//! Finds the watchers that cover a key. Single keys are looked up in a hash map, and ranges in an interval
+//! tree.
 //!
-//! Watchers of the same keys form a group, so that a thousand of them cost one look-up.
+//! Watchers of exactly the same keys form a group, so a thousand of them cost only one lookup.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,17 +9,17 @@ use std::sync::Arc;
 use super::intervals::{End, Intervals};
 use crate::request::{KeyRange, RangeEnd};
 
-/// The keys of a watcher, owned and shared.
+/// The key or range that a watcher covers. Clones share the key bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Keys {
-    /// This key alone.
+    /// A single key.
     One(Arc<[u8]>),
-    /// From this key on, up to the end.
+    /// A range with an inclusive start and an exclusive end.
     Range(Arc<[u8]>, End),
 }
 
 impl Keys {
-    /// Takes a copy. An empty range is not for watching; the caller has refused it.
+    /// Copies a key range from a request. The caller must already have rejected empty ranges.
     pub fn new(keys: KeyRange<'_>) -> Keys {
         match keys.end {
             RangeEnd::Single => Keys::One(keys.key.into()),
@@ -27,7 +28,7 @@ impl Keys {
         }
     }
 
-    /// Whether `key` is one of them.
+    /// Returns whether `key` is covered.
     pub fn contain(&self, key: &[u8]) -> bool {
         match self {
             Keys::One(one) => **one == *key,
@@ -37,21 +38,21 @@ impl Keys {
     }
 }
 
-/// A set of watchers with the same keys.
+/// The watchers, by slot, that cover exactly the same keys.
 #[derive(Debug)]
 struct Group {
     keys: Keys,
     watchers: Vec<u32>,
 }
 
-/// Where a watcher stands in its group.
+/// A watcher's group and its position in that group, which allow removal in constant time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Membership {
     group: u32,
     place: u32,
 }
 
-/// Watchers by the keys they watch.
+/// An index from keys to the watchers that cover them.
 #[derive(Debug, Default)]
 pub struct KeyIndex {
     groups: Vec<Option<Group>>,
@@ -61,18 +62,20 @@ pub struct KeyIndex {
 }
 
 impl KeyIndex {
-    /// Adds a watcher.
+    /// Adds the watcher with slot number `watcher`. The caller keeps the result in order to remove it later.
     pub fn insert(&mut self, keys: &Keys, watcher: u32) -> Membership {
         let group = self.find(keys).unwrap_or_else(|| self.open(keys));
-        let watchers =
-            &mut self.groups[group as usize].as_mut().expect("a group in an index is open").watchers;
+        let watchers = &mut self.groups[group as usize].as_mut().expect("an indexed group exists").watchers;
         watchers.push(watcher);
         Membership { group, place: watchers.len() as u32 - 1 }
     }
 
-    /// Removes a watcher. If another one takes its place in the group, that one is returned with its new membership.
+    /// Removes a watcher.
+    ///
+    /// If another watcher is moved into its position, returns that watcher's slot and new membership, which
+    /// the caller must store.
     pub fn remove(&mut self, member: Membership) -> Option<(u32, Membership)> {
-        let group = self.groups[member.group as usize].as_mut().expect("a member's group is open");
+        let group = self.groups[member.group as usize].as_mut().expect("a watcher's group exists");
         group.watchers.swap_remove(member.place as usize);
         if group.watchers.is_empty() {
             self.close(member.group);
@@ -81,21 +84,21 @@ impl KeyIndex {
         group.watchers.get(member.place as usize).map(|&moved| (moved, member))
     }
 
-    /// The keys of a watcher.
+    /// Returns the keys that a watcher covers.
     pub fn keys(&self, member: Membership) -> &Keys {
-        &self.groups[member.group as usize].as_ref().expect("a member's group is open").keys
+        &self.groups[member.group as usize].as_ref().expect("a watcher's group exists").keys
     }
 
-    /// Puts the groups that `key` concerns into `found`.
+    /// Replaces the contents of `found` with the numbers of the groups that cover `key`.
     pub fn stab(&self, key: &[u8], found: &mut Vec<u32>) {
         found.clear();
         found.extend(self.ones.get(key));
         self.ranges.stab(key, found);
     }
 
-    /// The watchers of a group that was found.
+    /// Returns the slots of the watchers in a group that [`KeyIndex::stab`] found.
     pub fn watchers(&self, group: u32) -> &[u32] {
-        &self.groups[group as usize].as_ref().expect("a group that was found is open").watchers
+        &self.groups[group as usize].as_ref().expect("a group that was found exists").watchers
     }
 
     fn find(&self, keys: &Keys) -> Option<u32> {
@@ -125,7 +128,7 @@ impl KeyIndex {
     }
 
     fn close(&mut self, number: u32) {
-        let group = self.groups[number as usize].take().expect("a group is closed once");
+        let group = self.groups[number as usize].take().expect("a group is removed only once");
         match &group.keys {
             Keys::One(key) => drop(self.ones.remove(key)),
             Keys::Range(first, end) => self.ranges.remove(first, end),

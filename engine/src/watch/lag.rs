@@ -1,20 +1,23 @@
-//! How far back a watcher may be before the history stops waiting for it.
+//! Limits how long a slow watcher can delay reclaim.
 //!
-//! A watcher that is behind holds back reclaim, so one whose client has gone quiet must not do so for ever. What was
-//! written longer ago than the limits allow is kept for nobody: a watcher that needs it goes on only as long as
-//! no compaction has passed it, as in etcd.
+//! Reclaim keeps the records that a watcher has not received yet, so a client that stops reading could
+//! otherwise make the history grow without bound. [`LagTracker`] computes a cutoff: the point in the history
+//! that is as old as the time limit or as far back as the byte limit, whichever is more recent. Records
+//! before the cutoff are not kept for any watcher. A watcher that needs them continues only until a
+//! compaction passes it, and is then canceled as in etcd.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::types::{Revision, Seq};
 
-/// How far a watcher may be behind and still hold back reclaim.
+/// How far a watcher may lag behind and still keep its events from being reclaimed. Exceeding either limit
+/// ends that protection.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// In time.
+    /// Maximum age of the oldest event that is kept for a watcher.
     pub time_max: Duration,
-    /// In bytes of history.
+    /// Maximum number of history bytes written since that event.
     pub bytes_max: u64,
 }
 
@@ -24,18 +27,20 @@ impl Default for Limits {
     }
 }
 
-/// Notes are taken this often, of the time limit and of the limit in bytes.
+/// Number of samples taken per time limit and per byte limit, which sets the precision of the cutoff.
 const NOTES: u32 = 32;
 
-/// A position in the history.
+/// A position in the history between two revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bound {
-    /// The first record behind it.
+    /// The record next to the position. [`LagTracker`] uses the first record after it, and
+    /// `Watchers::complete` the last record before it.
     pub seq: Seq,
-    /// Revisions up to this one are before it.
+    /// The last revision before the position.
     pub revision: Revision,
 }
 
+/// The end of the history at time `at`, when `bytes` bytes had been counted.
 #[derive(Clone, Copy, Debug)]
 struct Note {
     at: Instant,
@@ -43,7 +48,7 @@ struct Note {
     position: Bound,
 }
 
-/// Remembers where the history ended when.
+/// Samples the end of the history over time, in order to compute the lag cutoff.
 #[derive(Debug)]
 pub struct Lag {
     limits: Limits,
@@ -53,18 +58,19 @@ pub struct Lag {
 }
 
 impl Lag {
-    /// Nothing is too far back.
+    /// Creates a tracker whose cutoff is at the start of the history.
     pub fn new(limits: Limits) -> Lag {
         let bound = Bound { seq: Seq(0), revision: Revision(0) };
         Lag { limits, notes: VecDeque::new(), bytes: 0, bound }
     }
 
-    /// So much was written.
+    /// Counts `bytes` more bytes of history.
     pub fn add_bytes(&mut self, bytes: u64) {
         self.bytes += bytes;
     }
 
-    /// The history ends here now.
+    /// Reports that the history now ends at `position`, and advances the cutoff past the samples that exceed
+    /// a limit.
     pub fn note(&mut self, now: Instant, position: Bound) {
         let due = self.notes.back().is_none_or(|last| {
             now >= last.at + self.limits.time_max / NOTES
@@ -84,7 +90,7 @@ impl Lag {
         }
     }
 
-    /// What lies before is kept for nobody.
+    /// Returns the cutoff. Records before it are not kept for any watcher.
     pub fn bound(&self) -> Bound {
         self.bound
     }
@@ -94,13 +100,16 @@ impl Lag {
 mod tests {
     use super::*;
 
-    #[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "only a reference point; results do not depend on real time"
+    )]
     fn origin() -> Instant {
         Instant::now()
     }
 
     #[test]
-    fn the_bound_follows_time_and_bytes() {
+    fn cutoff_advances_with_both_time_and_bytes() {
         let start = origin();
         let mut lag = Lag::new(Limits { time_max: Duration::from_secs(32), bytes_max: 3200 });
         let note = |lag: &mut Lag, second: u64, bytes, expected| {
@@ -119,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn notes_are_few() {
+    fn number_of_samples_is_bounded() {
         let (start, mut lag) = (origin(), Lag::new(Limits::default()));
         for n in 0..100_000u64 {
             lag.add_bytes(100_000);

@@ -1,39 +1,41 @@
-//! All watchers of one core: who is told of which change, in which order.
+//! The watch state machine, which decides which events each watcher receives and in which order.
 //!
-//! **The history is the queue.** A watcher is a cursor into it. Each published batch is matched once against the live
-//! watchers (`keys`), and whoever is concerned gets a note of which records (`stream`), never a copy of them. A
-//! stream whose client does not read keeps at most so many notes; then its watchers become cursors that are behind, and
-//! when the client reads again they find their events in the history (`search`), as does a watcher that was created
-//! with a revision of the past. So a slow client costs no memory and no other watcher anything, and loses nothing,
-//! unless it is so far back that a compaction has passed it (`lag`).
+//! Each thread that serves clients has one [`Watchers`]. It holds that thread's watch streams, each of which
+//! has any number of watchers.
 //!
-//! No clock, no wire, no socket: `now` comes in, and [`Watchers::poll`] says what to tell next. What a watcher may
-//! expect is in `docs/internals/watch.md`; what etcd does, in its `server/storage/mvcc/watchable_store.go` and
-//! `server/etcdserver/api/v3rpc/watch.go`.
+//! # The history is the queue
+//!
+//! Events are never copied for a watcher. The [history](crate::mvcc::history) already holds every change in
+//! revision order, so a watcher only needs to know which records to send. As in etcd, a watcher is in one of
+//! two states:
+//!
+//! - A *synced* watcher is up to date. Each newly published record is *matched* once against all synced
+//!   watchers (`keys`, `intervals`), and a reference to it is queued on the stream of each watcher that
+//!   covers its key (`stream`).
+//! - An *unsynced* watcher is only a cursor into the history. It searches for its events when its client is
+//!   ready to read (`search`, `poll`), and becomes synced when it catches up. A watcher is unsynced if it was
+//!   created with a past revision, or if its stream's queue was full when an event arrived.
+//!
+//! A slow client therefore uses bounded memory and does not delay other streams. It also loses no events,
+//! because reclaim waits for it, unless it exceeds the lag limits (`lag`) and a compaction passes it.
+//!
+//! # Interface
+//!
+//! This module reads no clock and does no I/O or encoding. The caller passes in the time and a view of the
+//! store, calls [`Watchers::on_published`] for new versions, and takes each stream's responses from
+//! [`Watchers::poll`].
+//!
+//! `docs/internals/watch.md` lists the guarantees. The corresponding etcd code is in
+//! `server/storage/mvcc/watchable_store.go` and `server/etcdserver/api/v3rpc/watch.go`.
 
-// Intervals of keys.
 mod intervals;
-
-// Which watchers a key concerns.
 mod keys;
-
-// One watcher.
-mod watcher;
-
-// One stream and its queue of notes.
-mod stream;
-
-// From a cursor to events.
-mod search;
-
-// When a cursor is too far back to be waited for.
 mod lag;
-
-// What a stream tells next.
 mod poll;
-
-// How far a stream has come.
 mod progress;
+mod search;
+mod stream;
+mod watcher;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -58,16 +60,17 @@ pub use progress::PROGRESS_OF_ALL;
 pub use search::{Event, Events, Next};
 pub use watcher::{Create, Filter, Options};
 
-/// Sizes and times.
+/// Limits and intervals of the watch state machine.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Time between two news of progress.
+    /// Interval between periodic progress notifications. It must not be zero.
     pub progress_interval: Duration,
-    /// Notes of events a stream may have queued; beyond them its watchers read from the history.
+    /// Maximum number of event responses queued on one stream. A watcher whose event does not fit becomes
+    /// unsynced.
     pub queue_max: usize,
-    /// Revisions in one response to a watcher that reads from the history.
+    /// Maximum number of revisions in one response to an unsynced watcher.
     pub batch_revisions_max: u32,
-    /// How far back a watcher holds back reclaim.
+    /// How far a watcher may lag and still keep its events from being reclaimed.
     pub lag: Limits,
 }
 
@@ -82,41 +85,47 @@ impl Default for Config {
     }
 }
 
-/// Words that are not events (created, cancelled, refused) that may wait in one stream. A client that asks for more
-/// without reading any answer loses the stream.
+/// Maximum number of queued responses without events, such as create and cancel responses, on one stream.
+///
+/// The stream of a client that keeps sending requests without reading the responses is closed; see
+/// [`Watchers::is_flooded`].
 pub const WORDS_MAX: usize = 1 << 16;
 
-/// Why a watcher is not created.
+/// The reason why a request to create a watcher was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The range holds no key.
+    /// The range end is not greater than the start key.
     EmptyRange,
-    /// The id is in use in the stream.
+    /// The requested watch ID is already in use on this stream.
     DuplicateId,
-    /// The revision is negative.
+    /// The start revision is negative.
     Compacted,
-    /// Who asks may not read the keys, or it is not known who asks.
+    /// The caller is not authenticated, or lacks permission to read the keys.
     Denied(ApiError),
 }
 
-/// A stream of watchers; good until it is closed.
+/// Identifies a watch stream. The ID is valid until [`Watchers::close`], after which it may be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(u32);
 
-/// Numbers for metrics.
+/// Current sizes, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Streams.
+    /// Number of open streams.
     pub streams: usize,
-    /// Watchers.
+    /// Number of watchers, synced or not.
     pub watchers: usize,
-    /// Watchers that read from the history.
+    /// Number of unsynced watchers.
     pub behind: usize,
-    /// Notes of events in all queues.
+    /// Number of event responses queued on all streams.
     pub queued: usize,
 }
 
-/// All watchers of one core.
+/// All watch streams and watchers of one thread.
+///
+/// # Panics
+///
+/// Methods that take a [`StreamId`] may panic if that stream has been closed.
 #[derive(Debug)]
 pub struct Watchers {
     config: Config,
@@ -126,32 +135,36 @@ pub struct Watchers {
     index: KeyIndex,
     live: usize,
     behind: usize,
-    /// The last record that was matched.
+    /// The last record that has been matched against the synced watchers.
     matched: Seq,
-    /// The last record of the last revision that was matched as a whole.
+    /// The last revision whose records have all been matched, and its last record. Only events up to here may
+    /// be sent.
     complete: Bound,
-    /// Streams with something to tell.
+    /// Streams that have something to send.
     ready: Vec<u32>,
-    /// Streams with a watcher that waits for a revision to be matched as a whole.
+    /// Streams that are waiting for the current revision to be matched completely.
     parked: Vec<u32>,
-    /// Streams whose client asked how far they have come, and the newest revision then, ascending.
+    /// Streams with a deferred progress request, each with the store's revision at the time of the request,
+    /// in ascending order.
     asking: VecDeque<(Revision, u32)>,
+    /// The time of each stream's next periodic progress notification.
     timers: BTreeSet<(Instant, u32)>,
     lag: Lag,
-    /// When the oldest revision in need was found, and which it is.
+    /// The cached result of [`Watchers::oldest`], and when it was computed.
     oldest: Option<(Instant, Option<Revision>)>,
+    /// A reusable buffer for the watcher groups that match a record.
     groups: Vec<u32>,
     trail: Option<poll::Trail>,
 }
 
-/// Watchers that are looked at for what a record costs.
+/// Number of watchers that can be checked for one unit of [`Budget`].
 const WATCHERS_A_STEP: u32 = 16;
 
-/// An answer of [`Watchers::oldest`] is good for so long.
+/// How long the result of [`Watchers::oldest`] is cached.
 const OLDEST_FOR: Duration = Duration::from_millis(10);
 
 impl Watchers {
-    /// No watchers yet.
+    /// Creates a state machine without streams.
     pub fn new(config: Config) -> Watchers {
         Watchers {
             config,
@@ -174,8 +187,10 @@ impl Watchers {
         }
     }
 
-    /// Opens a stream. `spread` shifts its news of progress by up to a tenth of the interval, so that those of many streams
-    /// do not come at once.
+    /// Opens a stream.
+    ///
+    /// `jitter` is an arbitrary number. It delays the stream's periodic progress notifications by up to a
+    /// tenth of the interval, so that those of many streams are not sent at the same moment.
     pub fn open(&mut self, now: Instant, spread: u64) -> StreamId {
         let interval = self.config.progress_interval;
         let shift = interval.mul_f64((spread % 1024) as f64 / 10_240.0);
@@ -189,15 +204,15 @@ impl Watchers {
         StreamId(slot)
     }
 
-    /// The stream is over, and with it its watchers.
+    /// Closes a stream, removes its watchers and discards its queued responses.
     pub fn close(&mut self, id: StreamId) {
         let slots: Vec<u32> = self.stream(id.0).watchers.values().copied().collect();
-        // They all go: nobody need be looked for in the list.
+        // Clear the list first, so that `remove` does not have to search it for each watcher.
         self.stream(id.0).behind.clear();
         for slot in slots {
             self.remove(slot);
         }
-        let mut stream = self.streams[id.0 as usize].take().expect("a stream is closed once");
+        let mut stream = self.streams[id.0 as usize].take().expect("a stream is closed only once");
         while let Some(item) = stream.pop() {
             self.forget(item);
         }
@@ -208,7 +223,11 @@ impl Watchers {
         self.free_streams.push(id.0);
     }
 
-    /// Creates a watcher, or says why not; either way the stream is told.
+    /// Handles a request to create a watcher. Queues [`Message::Created`] or [`Message::Rejected`] on the
+    /// stream.
+    ///
+    /// If the start revision is already compacted, [`Message::Compacted`] follows the create response, as in
+    /// etcd.
     pub fn create<R: ReadPages>(&mut self, id: StreamId, create: &Create<'_>, view: &View<'_, R>) {
         let current = view.revision;
         if self.live + self.behind == 0 {
@@ -219,7 +238,8 @@ impl Watchers {
         }
     }
 
-    /// A watcher is not created, because of who asks; the stream is told.
+    /// Queues the rejection of a create request that failed authentication or authorization. `revision` is
+    /// the current revision.
     pub fn refuse(&mut self, id: StreamId, error: ApiError, revision: Revision) {
         self.push(id.0, Item::Refused { why: Refusal::Denied(error), revision });
     }
@@ -276,7 +296,7 @@ impl Watchers {
         Ok(())
     }
 
-    /// Cancels a watcher; of an id that is not there nothing is said.
+    /// Cancels a watcher and queues [`Message::Canceled`]. A request for an unknown ID gets no response.
     pub fn cancel(&mut self, id: StreamId, watch_id: i64, current: Revision) {
         let stream = self.stream(id.0);
         match stream.watchers.get(&watch_id).copied() {
@@ -287,8 +307,14 @@ impl Watchers {
         self.push(id.0, Item::Canceled { id: watch_id, revision: current });
     }
 
-    /// Matches what was published against the live watchers. True when the budget was used up before the end; on
-    /// `Cold` too it goes on from there the next time.
+    /// Matches newly published records against the synced watchers, and queues their events.
+    ///
+    /// Returns `true` if the budget ran out, in which case the caller must call this again.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if part of the history must be loaded first. The next call resumes at the same
+    /// record.
     pub fn on_published<R: ReadPages>(
         &mut self,
         now: Instant,
@@ -312,7 +338,7 @@ impl Watchers {
             let last = view.now()?.last;
             while self.matched < last {
                 let next = Seq(self.matched.0 + 1);
-                let run = view.history.run(next)?.expect("what is published is in the history");
+                let run = view.history.run(next)?.expect("published records are in the history");
                 let end = run.behind.min(Seq(last.0 + 1));
                 for record in run.take_while(|record| record.seq() < end) {
                     if !budget.spend() {
@@ -320,14 +346,16 @@ impl Watchers {
                     }
                     self.match_next(&record, budget);
                 }
-                assert_eq!(self.matched.0 + 1, end.0, "what is not matched is not reclaimed");
+                assert_eq!(self.matched.0 + 1, end.0, "an unmatched record was reclaimed");
             }
         }
         Ok(false)
     }
 
-    /// Without watchers there is nobody to match anything against. Those that are behind do not match either, but how far they
-    /// are behind is told by what was passed.
+    /// Skips matching up to the view's revision. This is valid only when there are no watchers at all.
+    ///
+    /// Unsynced watchers get no events from matching, but their lag in bytes is measured by the records that
+    /// are matched.
     fn skip_unwatched<R: ReadPages>(&mut self, view: &View<'_, R>) {
         if let Ok(now) = view.now() {
             self.matched = now.last;
@@ -335,9 +363,10 @@ impl Watchers {
         }
     }
 
+    /// Matches the next record against all synced watchers that cover its key.
     fn match_next(&mut self, record: &Record<'_>, budget: &mut Budget) {
         let (seq, main) = (record.seq(), record.main());
-        assert_eq!(seq.0, self.matched.0 + 1, "what is not matched is not reclaimed");
+        assert_eq!(seq.0, self.matched.0 + 1, "an unmatched record was reclaimed");
         let (mut groups, mut watchers) = (std::mem::take(&mut self.groups), 0);
         self.index.stab(record.key(), &mut groups);
         for &group in &groups {
@@ -360,7 +389,10 @@ impl Watchers {
         }
     }
 
-    /// A change concerns a live watcher.
+    /// Queues record `seq` for the synced watcher in `slot`, or makes the watcher unsynced if its stream's
+    /// queue is full.
+    ///
+    /// Records of the same revision extend the watcher's last queued response, so a revision is never split.
     fn note(&mut self, slot: u32, main: Revision, seq: Seq) {
         let watcher = self.table.at(slot);
         let stream = self.streams[watcher.stream as usize].as_mut().expect("a watcher's stream is open");
@@ -382,6 +414,8 @@ impl Watchers {
         self.mark_ready(stream);
     }
 
+    /// Records that a revision has been matched completely, and resumes the streams and progress requests
+    /// that waited for it.
     fn completed(&mut self, bound: Bound) {
         self.complete = bound;
         for slot in std::mem::take(&mut self.parked) {
@@ -390,23 +424,27 @@ impl Watchers {
         self.answer_asking();
     }
 
-    /// The next stream with something to tell. It is named again when there is more, unless [`Watchers::poll`] says
-    /// otherwise.
+    /// Returns the next stream that has something to send.
+    ///
+    /// The caller must then call [`Watchers::poll`] for it until that returns [`Poll::Idle`]. The stream is
+    /// returned again when it has new output.
     pub fn poll_ready(&mut self) -> Option<StreamId> {
         let slot = self.ready.pop()?;
         self.stream(slot).ready = false;
         Some(StreamId(slot))
     }
 
-    /// Whether the stream's client asks and never reads; then the stream is to be ended.
+    /// Returns whether more than [`CONTROL_MESSAGES_MAX`] responses without events are queued. The caller
+    /// must then close the stream.
     pub fn is_flooded(&self, id: StreamId) -> bool {
         self.streams[id.0 as usize].as_ref().is_some_and(|stream| stream.words() > WORDS_MAX)
     }
 
-    /// What a reclaim must leave readable: this revision and all that came later. `None` if nobody needs anything.
+    /// Returns the oldest revision that reclaim must keep readable for the watchers, or `None` if they need
+    /// nothing.
     ///
-    /// Asked for every turn, and found anew only every few milliseconds: cursors only move on, and a new watcher is
-    /// counted at once, so an old answer is too careful and never wrong.
+    /// This is called in every event-loop iteration, so the result is cached for 10 ms. A cached result is
+    /// always safe: cursors only move forward, and creating a watcher lowers the cached value immediately.
     pub fn oldest(&mut self, now: Instant) -> Option<Revision> {
         match self.oldest {
             Some((at, oldest)) if now.saturating_duration_since(at) < OLDEST_FOR => oldest,
@@ -418,7 +456,7 @@ impl Watchers {
         }
     }
 
-    /// A watcher was created, which needs what a live one needs and, if it reads from the history, that.
+    /// Lowers the cached result of [`Watchers::oldest`] for a new watcher that starts at revision `from`.
     fn note_need(&mut self, from: Revision) {
         let need = Revision(from.min(self.complete.revision.next()).0 - 1).max(self.lag.bound().revision);
         if let Some((_, oldest)) = &mut self.oldest {
@@ -437,16 +475,17 @@ impl Watchers {
         });
         let unmatched = (self.live + self.behind > 0).then(|| self.complete.revision.next());
         let oldest = needed.chain(unmatched).min()?;
-        // The version before a change is told with it.
+        // Keep one more revision, because an event may be sent with the key's previous value.
         Some(Revision(oldest.0 - 1).max(self.lag.bound().revision))
     }
 
-    /// What the keys of a stream's watchers take, which its client chose.
+    /// Returns the total size of the keys and range ends that a stream's watchers hold, in bytes, for memory
+    /// accounting.
     pub fn key_bytes(&self, id: StreamId) -> usize {
         self.streams[id.0 as usize].as_ref().map_or(0, |stream| stream.key_bytes)
     }
 
-    /// Numbers for metrics.
+    /// Returns the current numbers of streams, watchers and queued responses.
     pub fn counts(&self) -> Counts {
         Counts {
             streams: self.streams.len() - self.free_streams.len(),
@@ -457,9 +496,10 @@ impl Watchers {
     }
 
     fn stream(&mut self, slot: u32) -> &mut Stream {
-        self.streams[slot as usize].as_mut().expect("a stream that is named is open")
+        self.streams[slot as usize].as_mut().expect("a referenced stream is open")
     }
 
+    /// Queues an item on a stream, marks the stream as ready, and returns the item's number.
     fn push(&mut self, slot: u32, item: Item) -> u64 {
         let number = self.stream(slot).push(item);
         self.mark_ready(slot);
@@ -472,7 +512,8 @@ impl Watchers {
         }
     }
 
-    /// Takes a watcher out of everything but the queue.
+    /// Removes a watcher from its stream and from the key index. Its slot stays allocated while queued items
+    /// refer to it.
     fn remove(&mut self, slot: u32) {
         let watcher = self.table.at(slot);
         let (stream, id, member) = (watcher.stream, watcher.id, watcher.member);
@@ -496,7 +537,8 @@ impl Watchers {
         }
     }
 
-    /// An item has left the queue. False if it tells of events and its watcher is gone.
+    /// Releases a dequeued item's reference to its watcher. Returns `false` if the item holds events of a
+    /// removed watcher and must not be sent.
     fn forget(&mut self, item: Item) -> bool {
         let (Item::Created { watcher: slot, .. } | Item::Events { watcher: slot, .. }) = item else {
             return true;
@@ -511,7 +553,8 @@ impl Watchers {
     }
 }
 
-/// The keys as etcd understands them.
+/// Converts a requested range to the keys to watch. As in etcd, an empty start key means the smallest key,
+/// `\0`.
 fn watched(keys: KeyRange<'_>) -> Result<Keys, Refusal> {
     let key = if keys.key.is_empty() { &[0][..] } else { keys.key };
     if let RangeEnd::Before(end) = keys.end

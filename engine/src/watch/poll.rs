@@ -1,4 +1,8 @@
-//! What a stream tells next: the notes in its queue, and in turn with them what its watchers find that are behind.
+//! Produces the next response of a stream.
+//!
+//! A stream has two sources of responses: its queue, which holds control responses and the events of synced
+//! watchers, and its unsynced watchers, which search the history. [`Watchers::poll`] alternates between them
+//! so that neither starves.
 
 use std::ops::Range;
 
@@ -13,96 +17,108 @@ use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::types::{Revision, Seq};
 
-/// What a client is told.
+/// A response to send on a watch stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
     /// A watcher was created.
     Created {
-        /// Its id.
+        /// The watch ID.
         id: i64,
-        /// The current revision.
+        /// The store's revision when the request was handled.
         revision: Revision,
     },
-    /// None was.
+    /// A request to create a watcher was rejected.
     Refused {
-        /// Why.
+        /// The reason for the rejection.
         why: Refusal,
-        /// The current revision.
+        /// The store's revision when the request was handled.
         revision: Revision,
     },
-    /// A watcher was cancelled, as its client wished.
+    /// A watcher was canceled at the client's request.
     Canceled {
-        /// Its id, which is free again.
+        /// The watch ID, which may now be reused.
         id: i64,
-        /// The current revision.
+        /// The store's revision when the request was handled.
         revision: Revision,
     },
-    /// A watcher is over, because what it would be told next is compacted.
+    /// A watcher was canceled because its next events have been compacted.
     Compacted {
-        /// Its id, which is free again.
+        /// The watch ID. It stays reserved until the client cancels the watcher too.
         id: i64,
-        /// The compaction revision.
+        /// The store's compaction revision.
         compacted: Revision,
     },
-    /// All events of the watcher up to a revision were told before.
+    /// A progress notification, which says that all events up to a revision have been sent.
     Progress {
-        /// Its id, or [`PROGRESS_OF_ALL`].
+        /// The watch ID, or [`ALL_WATCHERS_ID`] if the notification applies to the whole stream.
         id: i64,
-        /// The revision.
+        /// The revision up to which all events have been sent.
         revision: Revision,
     },
-    /// Events.
+    /// Events for one watcher.
     Events(Batch),
 }
 
-/// Events of one watcher that are told in one response.
+/// The events that one response delivers to one watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// The watcher.
+    /// The watch ID.
     pub id: i64,
-    /// Revision of the response's header.
+    /// The revision for the response header.
     pub revision: Revision,
-    /// It may be told in parts if it is long.
+    /// Whether the client allows a large response to be split into fragments.
     pub fragment: bool,
-    /// Which.
+    /// The cursor that reads the events from the history.
     pub events: Events,
 }
 
-/// What comes next of a stream.
+/// The result of [`Watchers::poll`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Poll {
-    /// This is to be told; then poll again.
+    /// Send this response, and then poll again.
     Message(Message),
-    /// The budget is used up: poll again in the next turn.
+    /// The budget is used up. Poll again in the next event-loop iteration.
     More,
-    /// Nothing, until the stream is ready again.
+    /// There is nothing to send until [`Watchers::poll_ready`] returns the stream again.
     Idle,
 }
 
-/// How a look at a watcher that is behind ended.
+/// The result of advancing an unsynced watcher.
 enum Step {
+    /// The watcher produced a response.
     Message(Message),
+    /// The budget ran out.
     More,
-    /// Nothing to tell, but the watcher has moved on.
+    /// The watcher caught up without finding events, and is now synced.
     Moved,
-    /// It waits, for its own notes to be told or for a revision to be complete.
+    /// No watcher can advance: there is none, or the next one waits for its queued items to be sent or for a
+    /// revision to be matched completely.
     Waits,
 }
 
-/// What the last watcher found that caught up in one go. Those of the same keys fall behind together, and need not all search.
+/// The result of the last search that reached the end of the history in a single step.
+///
+/// Watchers of the same keys tend to become unsynced at the same record, so the first one's result can be
+/// reused by the rest.
 #[derive(Debug)]
 pub(super) struct Trail {
     keys: Keys,
     filter: Filter,
-    /// The records that were looked at.
+    /// The records that the search covered.
     seqs: Range<Seq>,
     found: Option<Found>,
 }
 
 impl Watchers {
-    /// What the stream tells next. The batch given last is told by then.
+    /// Returns the next response for a stream.
     ///
-    /// On `Cold` nothing has changed.
+    /// The caller must have finished sending the previous [`Batch`] of this stream, because its records are
+    /// no longer protected from reclaim after this call.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. No response is lost, and the caller polls again
+    /// after the load.
     pub fn poll<R: ReadPages>(
         &mut self,
         id: StreamId,
@@ -112,7 +128,8 @@ impl Watchers {
         self.stream(id.0).sending = None;
         loop {
             let first = self.stream(id.0).take_turn().then(|| self.poll_behind(id.0, view, budget));
-            // Whoever is live need not wait for those that are not.
+            // Serve the queue unless an unsynced watcher made progress. In particular, a cache miss or an
+            // exhausted budget of an unsynced watcher must not delay the synced ones.
             if !matches!(first, Some(Ok(Step::Message(_) | Step::Moved)))
                 && let Some(message) = self.poll_queue(id.0, view)
             {
@@ -130,7 +147,8 @@ impl Watchers {
         }
     }
 
-    /// Remembers a stream whose watchers wait for a revision to be complete.
+    /// Arranges for a stream with pending work to become ready when the next revision has been matched
+    /// completely.
     fn park(&mut self, slot: u32) {
         let waits = !self.stream(slot).behind.is_empty() || self.stream(slot).front().is_some();
         if waits && !self.parked.contains(&slot) {
@@ -138,6 +156,8 @@ impl Watchers {
         }
     }
 
+    /// Returns the next response from the stream's queue. Events are held back until their revision is
+    /// completely matched.
     fn poll_queue<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Option<Message> {
         loop {
             let complete = self.complete.revision;
@@ -150,7 +170,8 @@ impl Watchers {
                 && id != PROGRESS_OF_ALL
                 && !self.stream(slot).watchers.contains_key(&id)
             {
-                // A compaction ended it meanwhile, which those that are behind hear out of turn.
+                // The watcher has been canceled since this was queued. The compaction response of an unsynced
+                // watcher bypasses the queue, so the client may already have received it.
                 continue;
             }
             if self.forget(item)
@@ -177,11 +198,14 @@ impl Watchers {
         })
     }
 
-    /// Whether what a watcher needs next may be gone.
+    /// Returns whether a watcher that continues at record `first` of revision `from` may have lost events,
+    /// because they are both compacted and before the lag cutoff.
     fn is_lost<R: ReadPages>(&self, first: Seq, from: Revision, view: &View<'_, R>) -> bool {
         from < view.compacted && first < self.lag.bound().seq
     }
 
+    /// Removes a watcher whose events may have been reclaimed, and returns the response that reports the
+    /// compaction.
     fn give_up<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Message {
         let Watcher { id, stream, .. } = *self.table.peek(slot);
         self.remove(slot);
@@ -189,6 +213,8 @@ impl Watchers {
         Message::Compacted { id, compacted: view.compacted }
     }
 
+    /// Builds the response for a watcher's events in records `first..=last`, and protects the revisions from
+    /// `from` on while it is sent.
     fn batch<R: ReadPages>(
         &mut self,
         slot: u32,
@@ -215,7 +241,8 @@ impl Watchers {
         Message::Events(Batch { id, revision: header, fragment: options.fragment, events })
     }
 
-    /// Lets the next watcher that is behind go on.
+    /// Advances the first unsynced watcher of a stream. A watcher waits until its queued items are sent, to
+    /// keep its events in order.
     fn poll_behind<R: ReadPages>(
         &mut self,
         stream: u32,
@@ -230,29 +257,31 @@ impl Watchers {
             return Ok(Step::More);
         }
         let start = self.locate(slot, view)?;
-        let behind = *self.table.at(slot).behind().expect("only such watchers are listed");
+        let behind = *self.table.at(slot).behind().expect("the list holds only unsynced watchers");
         if self.is_lost(behind.found.map_or(start, |found| found.first), behind.from, view) {
             return Ok(Step::Message(self.give_up(slot, view)));
         }
         let step = self.advance(slot, start, view, budget)?;
         if matches!(step, Step::More) {
-            // One that is far back does not hold up the others.
+            // Rotate the list, so that a watcher that is far behind does not starve the others.
             self.stream(stream).behind.rotate_left(1);
         }
         Ok(step)
     }
 
-    /// Where a watcher goes on.
+    /// Returns the record at which an unsynced watcher continues, and looks it up from the watcher's revision
+    /// if it is not known yet.
     fn locate<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Result<Seq, Cold> {
-        let behind = self.table.at(slot).behind().expect("only such watchers are listed");
+        let behind = self.table.at(slot).behind().expect("the list holds only unsynced watchers");
         if behind.at.is_none() {
             let before = view.history.last_seq_at(Revision(behind.from.0 - 1))?;
             behind.at = Some(Seq(before.0 + 1));
         }
-        Ok(behind.at.expect("just set"))
+        Ok(behind.at.expect("the position was just set"))
     }
 
-    /// Collects events until there are enough for a response, or no more.
+    /// Searches for an unsynced watcher's events from record `at` on, until a response is full, the budget is
+    /// used up, or the watcher catches up.
     fn advance<R: ReadPages>(
         &mut self,
         slot: u32,
@@ -263,8 +292,9 @@ impl Watchers {
         let (limit, revisions_max) = (self.complete.seq, self.config.batch_revisions_max);
         let watcher = self.table.at(slot);
         let (keys, filter) = (self.index.keys(watcher.member), watcher.options.filter);
-        let State::Behind(behind) = &mut watcher.state else { unreachable!("only such watchers advance") };
-        // Behind the compaction nothing is reclaimed: the same search finds the same.
+        let State::Behind(behind) = &mut watcher.state else { unreachable!("the watcher is unsynced") };
+        // The cache applies only above the compaction revision. Nothing is reclaimed there, so repeating a
+        // search gives the same result.
         let start = (behind.found.is_none() && behind.from > view.compacted && at <= limit).then_some(at);
         if let Some(trail) = &self.trail
             && (Some(trail.seqs.start), trail.filter, &trail.keys) == (start, filter, keys)
@@ -296,7 +326,7 @@ impl Watchers {
                     return Ok(Step::More);
                 }
                 Search::End => break,
-                Search::Gap => unreachable!("gaps are passed"),
+                Search::Gap => unreachable!("this search skips gaps"),
             }
             behind.at = Some(at);
             if budget.0 == 0 {
@@ -310,21 +340,24 @@ impl Watchers {
         self.reach_end(slot, view)
     }
 
-    /// A watcher has seen all complete revisions.
+    /// Handles an unsynced watcher that has searched all completely matched revisions.
+    ///
+    /// The watcher becomes synced unless a revision is partly matched, in which case it would miss the first
+    /// records of that revision.
     fn reach_end<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Result<Step, Cold> {
         let (complete, is_whole) = (self.complete, self.matched == self.complete.seq);
         let stream = self.table.peek(slot).stream;
-        let behind = self.table.at(slot).behind().expect("only such watchers reach the end");
-        let is_found = behind.found.is_some();
+        let behind = self.table.at(slot).behind().expect("the watcher is unsynced");
+        let has_events = behind.found.is_some();
         let next = Seq(complete.seq.0 + 1);
-        if is_found {
+        if has_events {
             let message = self.tell_found(slot, complete.revision.next(), next, view);
             if is_whole {
                 self.join(slot, stream);
             }
             return Ok(Step::Message(message));
         }
-        // It may begin behind what is matched so far, and must not be sent back.
+        // The watcher may start later than the matching has reached, so its position must not move backwards.
         let at = behind.at.map_or(next, |at| at.max(next));
         (behind.from, behind.at) = (behind.from.max(complete.revision.next()), Some(at));
         if !is_whole {
@@ -334,17 +367,20 @@ impl Watchers {
         Ok(Step::Moved)
     }
 
-    /// A watcher that has caught up is live again.
+    /// Makes a watcher that has caught up synced, and takes it off its stream's list of unsynced watchers.
     fn join(&mut self, slot: u32, stream: u32) {
         self.table.at(slot).state = State::Live;
         (self.live, self.behind) = (self.live + 1, self.behind - 1);
-        // It was in front, or has just been put behind the others.
+        // The watcher is at the front of the list, or at the back if `emit_pending` has just rotated it.
         let list = &mut self.stream(stream).behind;
         let last = if list.front() == Some(&slot) { list.pop_front() } else { list.pop_back() };
-        assert_eq!(last, Some(slot), "a watcher that has caught up was at neither end of its list");
+        assert_eq!(last, Some(slot), "a watcher that has caught up must be at one end of the unsynced list");
     }
 
-    /// Tells what was found; the watcher goes on at `next`, the first record of revision `from`, after the others.
+    /// Builds the response for the events that an unsynced watcher has collected, and moves the watcher to
+    /// the back of the list.
+    ///
+    /// The watcher continues at record `next`, which belongs to revision `from`.
     fn tell_found<R: ReadPages>(
         &mut self,
         slot: u32,
@@ -354,12 +390,13 @@ impl Watchers {
     ) -> Message {
         let watcher = self.table.at(slot);
         let stream = watcher.stream;
-        let behind = watcher.behind().expect("only such watchers find events");
-        let found = behind.found.take().expect("the caller has looked");
+        let behind = watcher.behind().expect("the watcher is unsynced");
+        let found = behind.found.take().expect("the caller checked that there are events");
         let told_from = std::mem::replace(&mut behind.from, from);
         behind.at = Some(next);
         self.stream(stream).behind.rotate_left(1);
-        // As etcd says it: the current revision, also before later batches.
+        // As in etcd, the header carries the current revision even if more responses with older events
+        // follow.
         self.batch(slot, self.complete.revision, told_from, (found.first, found.last), view)
     }
 }

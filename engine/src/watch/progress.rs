@@ -1,5 +1,8 @@
-//! News of progress: that a client was told everything up to a revision. It asks for them, or wants them from time to time
-//! for a watcher that has nothing else to tell.
+//! Progress notifications, which tell a client that it has received all events up to a revision.
+//!
+//! A client can request one for its whole stream. A watcher that was created with `progress_notify` also
+//! receives one after each interval in which it had no events. Notifications go through the stream's queue,
+//! so they never overtake events.
 
 use std::time::Instant;
 
@@ -7,12 +10,15 @@ use super::{StreamId, Watchers};
 use crate::seeded::{self, Bug};
 use crate::types::Revision;
 
-/// The id in an answer to a client that asked for the progress of all its watchers.
+/// The watch ID in the response to a progress request, which applies to all watchers of the stream.
 pub const PROGRESS_OF_ALL: i64 = -1;
 
 impl Watchers {
-    /// Says how far the stream has come, as soon as all changes up to `current` are matched. Nothing if one of its watchers
-    /// has not come as far by then, as etcd.
+    /// Handles a client's progress request. `current` is the store's revision.
+    ///
+    /// The response is queued once all records up to `current` have been matched. As in etcd, there is no
+    /// response if the stream has no watchers at that point, or if one of them is unsynced or starts at a
+    /// later revision.
     pub fn request_progress(&mut self, id: StreamId, current: Revision) {
         if self.complete.revision >= current || seeded::is(Bug::ProgressBeforeEvents) {
             self.answer_progress(id.0, current);
@@ -21,13 +27,13 @@ impl Watchers {
         }
     }
 
-    /// Another revision is matched as a whole: somebody may have waited for it.
+    /// Responds to the deferred progress requests whose revision has now been matched completely.
     pub(super) fn answer_asking(&mut self) {
         let complete = self.complete.revision;
         while let Some((current, slot)) = self.asking.pop_front_if(|(current, _)| *current <= complete) {
             let newest = self.stream(slot).asks.take();
             if let Some(newest) = newest.filter(|newest| *newest > current) {
-                // It has asked again since.
+                // The client has repeated the request at a newer revision, which needs its own response.
                 self.stream(slot).asks = Some(newest);
                 let place = self.asking.partition_point(|(asked, _)| *asked <= newest);
                 self.asking.insert(place, (newest, slot));
@@ -45,12 +51,16 @@ impl Watchers {
         }
     }
 
-    /// When [`Watchers::handle_timeout`] has something to do.
+    /// Returns the time at which [`Watchers::handle_timeout`] must be called next, or `None` if no stream is
+    /// open.
     pub fn next_timeout(&self) -> Option<Instant> {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// Tells watchers that want it, and have had no events for an interval, how far they have come.
+    /// Queues the periodic progress notifications that are due at `now`.
+    ///
+    /// A watcher gets one if it was created with `progress_notify`, is synced, and has had no events during
+    /// the interval.
     pub fn handle_timeout(&mut self, now: Instant) {
         while let Some(&(at, slot)) = self.timers.first()
             && at <= now
@@ -60,7 +70,7 @@ impl Watchers {
             self.timers.insert((progress_at, slot));
             self.stream(slot).progress_at = progress_at;
             if self.stream(slot).has_news() {
-                // A client that has not read the last ones would only have more of them.
+                // The client has not read the previous notifications, so do not let more of them pile up.
                 continue;
             }
             let watchers: Vec<(i64, u32)> =
@@ -76,7 +86,8 @@ impl Watchers {
         let watcher = self.table.at(slot);
         let told = std::mem::replace(&mut watcher.told, false);
         let synced = watcher.is_synced(current);
-        // Notes that wait are news soon enough, and a client that does not read needs no more of them.
+        // Skip a watcher with queued items. They show progress soon enough, and a client that is not reading
+        // needs no more.
         if watcher.options.progress_notify && !told && synced && watcher.queued == 0 {
             self.stream(stream).push_progress(id, current);
             self.mark_ready(stream);

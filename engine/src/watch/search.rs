@@ -1,8 +1,11 @@
-//! The events of one watcher, read from the history.
+//! Reads the events of one watcher from the history.
 //!
-//! A single key's events lie on the chain of its versions, so that nothing else is looked at, however much was written
-//! meanwhile; those of a range are found by looking at every record. Both go from one event to the next and keep
-//! nothing.
+//! The events of a single key are found by following the key's version chain, so the cost does not depend on
+//! how much was written to other keys. The events of a range are found by examining every record. Both
+//! searches go from one event to the next and keep no state except a position.
+//!
+//! A search runs twice for an unsynced watcher: once to decide what a response contains, and again
+//! through [`Events`] when the response is encoded.
 
 use super::Filter;
 use super::keys::Keys;
@@ -15,29 +18,34 @@ use crate::pager::page::ReadPages;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 
-/// What a search came to.
+/// The result of searching for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Search<'a> {
-    /// The next record that concerns the watcher.
+    /// The next matching record.
     Found(Record<'a>),
-    /// There is none before this one; the budget is used up.
+    /// The search paused, and no record before this sequence number matches. The budget ran out or the next
+    /// chunk is cold.
     Stopped(Seq),
-    /// There is none.
+    /// There is no matching record.
     End,
-    /// A record that must be there is not.
+    /// A record that should exist has been reclaimed, so events may be missing.
     Gap,
 }
 
-/// What it means that a record is not there.
+/// How a search treats a record that has been reclaimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gaps {
-    /// It was reclaimed before anybody waited who may still be told of it.
+    /// Skip it. It was already reclaimed before the watcher could have had a claim to it.
     Passed,
-    /// All of these were there when they were named: something is lost.
+    /// Report [`SearchResult::Gap`]. The record may have been part of a response that is already being sent.
     Lost,
 }
 
-/// Looks for the first record of `keys` that `filter` keeps, from `at` on, up to `limit`.
+/// Finds the first record in `at..=limit` that `keys` covers and that passes `filter`.
+///
+/// # Errors
+///
+/// Returns a [`CacheMiss`] if an index page or part of the history must be loaded first.
 pub fn next<'a, R: ReadPages>(
     view: &View<'a, R>,
     keys: &Keys,
@@ -70,10 +78,12 @@ pub fn next<'a, R: ReadPages>(
     Ok(Search::End)
 }
 
-/// The first version of a key from `at` on: down the chain from its newest, with jumps as far as they lead there.
+/// Finds the oldest version of `key` with a sequence number of at least `at`.
 ///
-/// What a jump leads to may be reclaimed although newer versions are not: a revision that put a key and deleted it, and is
-/// the compaction's own, keeps the deletion alone. Then the way is step by step.
+/// The search follows the version chain back from the newest version, and takes a jump pointer whenever it
+/// does not lead before `at`. The target of a jump can be reclaimed even though the watcher needs the
+/// versions after it: if the compaction revision both put and deleted the key, only the tombstone is kept.
+/// The search then follows `prev` instead.
 fn next_of_key<'a, R: ReadPages>(
     view: &View<'a, R>,
     key: &[u8],
@@ -85,7 +95,8 @@ fn next_of_key<'a, R: ReadPages>(
         Gaps::Passed => Search::End,
         Gaps::Lost => Search::Gap,
     };
-    // Of a deleted key reclaim may have taken the tombstone, and then all of its versions.
+    // If the key was deleted, reclaim may have removed its tombstone from the index, along with all its
+    // versions.
     let Some(newest) = view.index.get(key)? else { return Ok(missing) };
     if newest.seq < at {
         return Ok(Search::End);
@@ -105,8 +116,10 @@ fn next_of_key<'a, R: ReadPages>(
     }
 }
 
-/// Looks at every record, a chunk at a time: what is cold costs a read, and on another core than the replica's a question as
-/// well.
+/// Finds the first record in `at..=limit` whose key is in the range `keys`, by examining every record.
+///
+/// The history is read a chunk at a time, because each cache miss costs a disk read and, on a frontend
+/// thread, also a request to the replica thread.
 fn next_in_range<'a>(
     history: &'a Records,
     keys: &Keys,
@@ -119,7 +132,8 @@ fn next_in_range<'a>(
         let run = match history.run(next) {
             Ok(Some(run)) => run,
             Ok(None) => break,
-            // What was passed need not be passed again.
+            // Report the progress first, so that the retry after the cache miss does not examine the same
+            // records again.
             Err(_) if next > at => return Ok(Search::Stopped(next)),
             Err(cold) => return Err(cold),
         };
@@ -144,49 +158,62 @@ fn next_in_range<'a>(
     Ok(Search::End)
 }
 
-/// One change, with the version before its revision if that was asked for and is there.
+/// One watch event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event<'a> {
-    /// The change.
+    /// The put or delete.
     pub record: Record<'a>,
-    /// The value before.
+    /// The key's version before the event's revision. It is `None` unless the watcher set `prev_kv`, the key
+    /// existed, and that revision is not compacted.
     pub prev: Option<Record<'a>>,
 }
 
-/// What comes next of [`Events`].
+/// The result of [`Events::next`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next<'a> {
-    /// An event.
+    /// The next event.
     Event(Event<'a>),
-    /// The budget is used up.
+    /// The search paused, usually because the budget is used up. Call again to continue.
     More,
-    /// All were told.
+    /// All events have been returned.
     End,
-    /// The history no longer has them; whoever was this slow has lost its place.
+    /// Some of the events have been reclaimed because the client was too slow. The response cannot be
+    /// completed.
     Lost,
 }
 
-/// Events to be sent together, by name: reading them again gives the same ones, to the byte, or [`Next::Lost`]. Equal values
-/// name equal events.
+/// A cursor over the events of one response. It identifies the events in the history and does not hold their
+/// data.
+///
+/// Reading a clone returns exactly the same events again, or [`Next::Lost`]. A large response relies on this,
+/// because it is measured in one pass and sent in another. Equal values identify equal events, so they can
+/// share one encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Events {
-    /// Of these keys; `None` if first and last are the only one.
+    /// The keys to search for, or `None` if the response consists of the single record `last`.
     pub(super) keys: Option<Keys>,
     pub(super) filter: Filter,
     pub(super) prev_kv: bool,
-    /// The next record to look at.
+    /// The next record to examine.
     pub(super) at: Seq,
-    /// The last event.
+    /// The record of the last event.
     pub(super) last: Seq,
-    /// Values before this revision are not told.
+    /// The compaction revision when the response was built. Previous values from before it are not sent.
     pub(super) compacted: Revision,
-    /// They begin at that revision or later. Until there is another compaction, what is missing between them was missing
-    /// before: in the revision itself, what it replaced again.
+    /// Whether the events start at or after `compacted`.
+    ///
+    /// If so, and there has been no further compaction, any record that is missing between the events was
+    /// already missing when the response was built. It is a version that was replaced within the compaction
+    /// revision itself.
     pub(super) is_whole: bool,
 }
 
 impl Events {
     /// Reads the next event.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. The position is unchanged in that case.
     pub fn next<'a, R: ReadPages>(
         &mut self,
         view: &View<'a, R>,
@@ -203,7 +230,8 @@ impl Events {
             Some(keys) => {
                 match search(view, keys, self.filter, (self.at, self.last), self.gaps(view), budget)? {
                     Search::Found(record) => record,
-                    // The last event was there when it was named.
+                    // The last event existed when the response was built, so a search that does not reach it
+                    // has lost it.
                     Search::End | Search::Gap => return Ok(Next::Lost),
                     Search::Stopped(at) => {
                         self.at = at;
@@ -216,7 +244,8 @@ impl Events {
             if self.prev_kv { previous(view.history, &record, self.compacted)? } else { Search::End };
         let prev = match before {
             Search::Found(prev) => Some(prev),
-            // Without it the event would be another one than the one that was counted.
+            // Without its previous value, the event would differ from the one that the response was measured
+            // with.
             Search::Gap => return Ok(Next::Lost),
             Search::End | Search::Stopped(_) => None,
         };
@@ -224,12 +253,13 @@ impl Events {
         Ok(Next::Event(Event { record, prev }))
     }
 
-    /// What a missing record means.
+    /// Returns whether a missing record can be skipped or means that events are lost.
     fn gaps<R: ReadPages>(&self, view: &View<'_, R>) -> Gaps {
         if self.is_whole && view.compacted == self.compacted { Gaps::Passed } else { Gaps::Lost }
     }
 
-    /// A number that is often another one for other events.
+    /// Returns a cheap hash for choosing a cache slot. Different events usually, but not always, have
+    /// different values.
     pub fn number(&self) -> u64 {
         self.last.0
     }
@@ -237,14 +267,19 @@ impl Events {
 
 use next as search;
 
-/// The version that a key had before the revision of `record`: none for a creation, or if it was compacted when the events
-/// were named. Any other was there then, and is a gap if it is not now.
+/// Finds the version that the key of `record` had before that record's revision.
+///
+/// Returns `End` if the record creates the key, or if the preceding revision is below `compacted`. Any other
+/// previous version existed when the response was built, so the result is `Gap` if it has been reclaimed
+/// since.
 fn previous<'a>(history: &'a Records, record: &Record<'a>, compacted: Revision) -> Result<Search<'a>, Cold> {
     let main = record.main();
     let creates = |record: &Record<'_>| !record.is_tombstone() && record.fields().create_revision == main.0;
     if (creates(record) && !seeded::is(Bug::PrevOfCreation)) || main.0 - 1 < compacted.0 {
         return Ok(Search::End);
     }
+    // The transaction may have changed the key more than once, so follow the chain until it leaves this
+    // revision.
     let first = Seq(record.seq().0 - u64::from(record.sub()));
     let mut newer = *record;
     while let Some(seq) = newer.prev() {
@@ -254,7 +289,8 @@ fn previous<'a>(history: &'a Records, record: &Record<'a>, compacted: Revision) 
                 return Ok(if existed { Search::Found(prev) } else { Search::End });
             }
             Some(prev) => newer = prev,
-            // A tombstone of an earlier revision, which may have been reclaimed long ago.
+            // The predecessor of a creation is a tombstone of an earlier revision, which may have been
+            // reclaimed long ago.
             None if creates(&newer) && seq < first => return Ok(Search::End),
             None => return Ok(Search::Gap),
         }

@@ -1,4 +1,4 @@
-//! One stream: its watchers by id, and what it has to tell, in order.
+//! The state of one watch stream: its watchers, and the queue of responses that have not been sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
@@ -6,52 +6,54 @@ use std::time::Instant;
 use super::{PROGRESS_OF_ALL, Refusal};
 use crate::types::{Revision, Seq};
 
-/// Something to tell. Watchers are named by slot.
+/// A queued response. `watcher` is a slot in the watcher table, and `id` is the watch ID that the client
+/// sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Item {
     /// A watcher was created.
     Created { watcher: u32, id: i64, revision: Revision },
-    /// None was.
+    /// A request to create a watcher was rejected.
     Refused { why: Refusal, revision: Revision },
-    /// A watcher was cancelled.
+    /// A watcher was canceled at the client's request.
     Canceled { id: i64, revision: Revision },
-    /// A watcher cannot go on.
+    /// A watcher was canceled because its start revision is compacted.
     Compacted { id: i64, compacted: Revision },
-    /// All events up to a revision were told.
+    /// A progress notification: all events up to `revision` precede this item.
     Progress { id: i64, revision: Revision },
-    /// Changes of one revision, from the first to the last that concern the watcher.
+    /// A watcher's events in one revision. `first` and `last` are the first and last matching records.
     Events { watcher: u32, revision: Revision, first: Seq, last: Seq },
 }
 
-/// A stream of watchers.
+/// One watch stream, which corresponds to one `Watch` call.
 #[derive(Debug)]
 pub struct Stream {
-    /// Slots by id.
+    /// The slots of the stream's watchers, by watch ID.
     pub watchers: BTreeMap<i64, u32>,
-    /// What their keys take.
+    /// Total size of the watchers' keys and range ends, in bytes.
     pub key_bytes: usize,
-    /// Ids of watchers that a compaction cancelled: in use until their client cancels them too, as in etcd.
+    /// IDs of watchers that were canceled by a compaction. As in etcd, they stay in use until the client
+    /// cancels them too.
     ended: BTreeSet<i64>,
-    /// Candidate for the next id that the server picks.
+    /// The next candidate for a watch ID that the server assigns.
     next_id: i64,
     queue: VecDeque<Item>,
-    /// Number of the item in front, counted from the stream's beginning.
+    /// The number of the first item in `queue`. Items are numbered consecutively over the life of the stream.
     base: u64,
-    /// Items that are events.
+    /// Number of `Events` items in the queue.
     pub events: usize,
-    /// Items that are news of progress.
+    /// Number of `Progress` items in the queue.
     progress: usize,
-    /// Watchers that read from the history, in turn.
+    /// The slots of the unsynced watchers, which are served round robin from the front.
     pub behind: VecDeque<u32>,
-    /// First revision of the events that are being sent.
+    /// The first revision of the response that is being sent. It must not be reclaimed.
     pub sending: Option<Revision>,
-    /// It is listed as ready.
+    /// Whether the stream is in the list of ready streams.
     pub ready: bool,
-    /// It is listed as asking for progress, and last asked for this.
+    /// The revision of the latest progress request, while the stream is in the list of deferred requests.
     pub asks: Option<Revision>,
-    /// When progress is due.
+    /// The time at which the next periodic progress notifications are due.
     pub progress_at: Instant,
-    /// The next word is for a watcher that is behind, if one has something.
+    /// Whether the last poll tried the unsynced watchers before the queue.
     turn: bool,
 }
 
@@ -75,19 +77,23 @@ impl Stream {
         }
     }
 
-    /// Whether it is the turn of those that are behind; then it is the queue's. Their events may be later than news of progress
-    /// that wait there, and must not overtake them.
+    /// Alternates between the two sources of responses. Returns `true` if the unsynced watchers go first this
+    /// time.
+    ///
+    /// The queue always goes first while it holds a progress notification. An unsynced watcher's events may
+    /// have a later revision than the notification, and must not overtake it.
     pub fn take_turn(&mut self) -> bool {
         self.turn = !self.turn && !self.behind.is_empty() && self.progress == 0;
         self.turn
     }
 
-    /// Whether an id is in use.
+    /// Returns whether a watch ID is in use.
     pub fn is_taken(&self, id: i64) -> bool {
         self.watchers.contains_key(&id) || self.ended.contains(&id)
     }
 
-    /// A compaction cancelled the watcher with this id.
+    /// Reserves the ID of a watcher that a compaction canceled. If too many are reserved, the lowest one is
+    /// released.
     pub fn end(&mut self, id: i64) {
         self.ended.insert(id);
         if self.ended.len() > ENDED_MAX {
@@ -95,12 +101,13 @@ impl Stream {
         }
     }
 
-    /// The client cancels a watcher that was cancelled before.
+    /// Releases an ID from [`Stream::reserve_compacted_id`] because the client canceled it. Returns whether
+    /// it was reserved.
     pub fn forget_ended(&mut self, id: i64) -> bool {
         self.ended.remove(&id)
     }
 
-    /// An id that is free and was not picked before.
+    /// Assigns a watch ID that is not in use and has not been assigned on this stream before.
     pub fn pick_id(&mut self) -> i64 {
         while self.is_taken(self.next_id) {
             self.next_id += 1;
@@ -109,7 +116,7 @@ impl Stream {
         self.next_id - 1
     }
 
-    /// Appends an item and returns its number.
+    /// Appends an item to the queue and returns its number.
     pub fn push(&mut self, item: Item) -> u64 {
         self.events += usize::from(matches!(item, Item::Events { .. }));
         self.progress += usize::from(matches!(item, Item::Progress { .. }));
@@ -117,7 +124,8 @@ impl Stream {
         self.base + self.queue.len() as u64 - 1
     }
 
-    /// Adds a change to the events with this number, if they are still here and of the same revision.
+    /// Extends the `Events` item `number` to record `seq`. Returns `false` if it is no longer queued or is
+    /// not of revision `main`.
     pub fn extend(&mut self, number: u64, main: Revision, seq: Seq) -> bool {
         let place = number.checked_sub(self.base).and_then(|place| usize::try_from(place).ok());
         match place.and_then(|place| self.queue.get_mut(place)) {
@@ -129,7 +137,8 @@ impl Stream {
         }
     }
 
-    /// Says how far the stream has come, in the last word if that is one about progress too.
+    /// Queues a progress notification. If the last item is already one for the same ID, it is updated
+    /// instead.
     pub fn push_progress(&mut self, id: i64, current: Revision) {
         match self.queue.back_mut() {
             Some(Item::Progress { id: last, revision }) if *last == id => *revision = current,
@@ -137,7 +146,8 @@ impl Stream {
         }
     }
 
-    /// Whether news of a watcher's progress were not read yet, but for those that the client asked for.
+    /// Returns whether a periodic progress notification is queued. Responses to progress requests do not
+    /// count.
     pub fn has_news(&self) -> bool {
         self.queue.iter().any(|item| matches!(item, Item::Progress { id, .. } if *id != PROGRESS_OF_ALL))
     }
@@ -157,12 +167,12 @@ impl Stream {
         Some(item)
     }
 
-    /// Items that are not events.
+    /// Returns the number of queued items that are not events.
     pub fn words(&self) -> usize {
         self.queue.len() - self.events
     }
 
-    /// Revision of the first events in the queue.
+    /// Returns the revision of the first `Events` item in the queue.
     pub fn first_events(&self) -> Option<Revision> {
         self.queue.iter().find_map(|item| match item {
             Item::Events { revision, .. } => Some(*revision),
@@ -171,8 +181,8 @@ impl Stream {
     }
 }
 
-/// Ids that are kept in use by watchers that are over.
+/// Maximum number of IDs of compacted watchers that a stream keeps reserved.
 const ENDED_MAX: usize = 1024;
 
-/// Items an empty queue keeps room for.
+/// A queue that becomes empty releases its memory if its capacity is more than this many items.
 const QUEUE_KEPT: usize = 64;

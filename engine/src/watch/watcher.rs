@@ -1,116 +1,116 @@
-//! One watcher, and the table of all.
+//! The options and state of a single watcher, and the table that stores all watchers of a thread.
 
 use super::keys::Membership;
 use crate::mvcc::history::record::Record;
 use crate::request::KeyRange;
 use crate::types::{Revision, Seq};
 
-/// Which kinds of change are left out.
+/// The kinds of event that a watcher does not want.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// Puts.
+    /// Omit put events.
     pub no_put: bool,
-    /// Deletes.
+    /// Omit delete events.
     pub no_delete: bool,
 }
 
 impl Filter {
-    /// Whether a change is told.
+    /// Returns whether `record` passes the filter.
     pub fn keeps(self, record: &Record<'_>) -> bool {
         if record.is_tombstone() { !self.no_delete } else { !self.no_put }
     }
 }
 
-/// What a client wants to watch.
+/// A request to create a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Create<'a> {
-    /// Which keys; an empty first key stands for the smallest one.
+    /// The keys to watch. An empty start key means the smallest key.
     pub keys: KeyRange<'a>,
-    /// First revision of interest; 0 is the next one.
+    /// The first revision to deliver, or 0 to start after the current revision.
     pub start: i64,
-    /// The id it wants; 0 leaves the choice to us.
+    /// The watch ID that the client chose, or 0 to let the server assign one.
     pub id: i64,
-    /// How it is told.
+    /// The options for delivering events.
     pub options: Options,
 }
 
-/// How a watcher is told.
+/// The options that control which events a watcher receives and how.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// What is left out.
+    /// The kinds of event to omit.
     pub filter: Filter,
-    /// With the values before.
+    /// Whether each event includes the key's previous version.
     pub prev_kv: bool,
-    /// Long responses come in parts.
+    /// Whether large responses are split into fragments.
     pub fragment: bool,
-    /// With news of progress when there is no other.
+    /// Whether to send periodic progress notifications while there are no events.
     pub progress_notify: bool,
 }
 
-/// A watcher.
+/// The state of one watcher.
 #[derive(Debug)]
 pub struct Watcher {
-    /// Its stream's slot.
+    /// The slot of the watcher's stream.
     pub stream: u32,
-    /// Its id there.
+    /// The watch ID, which is unique within the stream.
     pub id: i64,
-    /// How it is told.
+    /// The options from the create request.
     pub options: Options,
-    /// Where it stands among those of the same keys.
+    /// The watcher's position in the key index.
     pub member: Membership,
-    /// First revision of interest as its client said it; 0 for the next one.
+    /// The start revision from the create request, which is 0 if the client did not give one.
     pub start: Revision,
-    /// Changes of earlier revisions are not its.
+    /// The effective start revision. Matching ignores changes before it.
     pub min: Revision,
-    /// Where it is.
+    /// Whether the watcher is synced, unsynced or removed.
     pub state: State,
-    /// Items of it in its stream's queue.
+    /// Number of items in the stream's queue that refer to this watcher's slot.
     pub queued: u32,
-    /// Number of the newest of them.
+    /// The number of the newest of those items.
     pub tail: u64,
-    /// It was told of events since progress was due last.
+    /// Whether the watcher has been sent events since the last periodic progress check.
     pub told: bool,
-    /// What its keys take.
+    /// Size of the watcher's key and range end, in bytes.
     pub key_bytes: u32,
 }
 
-/// Where a watcher is.
+/// The delivery state of a watcher.
 #[derive(Debug)]
 pub enum State {
-    /// All that is matched was told or is queued.
+    /// Every matched event has been sent or is queued.
     Live,
-    /// It reads from the history.
+    /// The watcher reads its events from the history.
     Behind(Behind),
-    /// It was cancelled; its slot waits until the queue does not name it any more.
+    /// The watcher was canceled. Its slot is freed when no queued item refers to it any more.
     Gone,
 }
 
-/// A watcher that reads from the history.
+/// The position of an unsynced watcher in the history.
 #[derive(Clone, Copy, Debug)]
 pub struct Behind {
-    /// Earlier revisions were told.
+    /// The first revision that has not been delivered or queued.
     pub from: Revision,
-    /// The next record to look at, once known.
+    /// The next record to examine, or `None` if it has not been looked up from `from` yet.
     pub at: Option<Seq>,
-    /// Events found and not told yet.
+    /// The events that have been found for the next response.
     pub found: Option<Found>,
 }
 
-/// Events that will be told together.
+/// The extent of the events that an unsynced watcher has collected for one response.
 #[derive(Clone, Copy, Debug)]
 pub struct Found {
-    /// The first.
+    /// The record of the first event.
     pub first: Seq,
-    /// The last one yet.
+    /// The record of the last event so far.
     pub last: Seq,
-    /// Revision of the last.
+    /// The revision of the last event so far.
     pub newest: Revision,
-    /// Revisions that have any.
+    /// Number of distinct revisions among the events.
     pub revisions: u32,
 }
 
 impl Watcher {
-    /// Where it reads, if it reads from the history.
+    /// Returns the watcher's position if it is unsynced.
     pub fn behind(&mut self) -> Option<&mut Behind> {
         match &mut self.state {
             State::Behind(behind) => Some(behind),
@@ -118,18 +118,19 @@ impl Watcher {
         }
     }
 
-    /// Whether nothing up to what is matched is missing.
+    /// Returns whether every matched event has been sent or is queued.
     pub fn is_live(&self) -> bool {
         matches!(self.state, State::Live)
     }
 
-    /// Whether it can speak of progress: etcd's rule, by which one that waits for the future cannot.
+    /// Returns whether a progress notification at `current` may be sent. As in etcd, the watcher must be
+    /// synced and must not start after `current`.
     pub fn is_synced(&self, current: Revision) -> bool {
         self.is_live() && self.start <= current
     }
 }
 
-/// All watchers, by slot. A slot is used again when nothing names it.
+/// All watchers of a thread, addressed by slot number. Freed slots are reused.
 #[derive(Debug, Default)]
 pub struct Table {
     slots: Vec<Option<Watcher>>,
@@ -137,12 +138,12 @@ pub struct Table {
 }
 
 impl Table {
-    /// The slot that the next watcher gets.
+    /// Returns the slot that the next inserted watcher will get.
     pub fn next_slot(&self) -> u32 {
         self.free.last().copied().unwrap_or(self.slots.len() as u32)
     }
 
-    /// Adds a watcher in [`Table::next_slot`].
+    /// Stores a watcher in the slot that [`WatcherTable::next_slot`] returned.
     pub fn insert(&mut self, watcher: Watcher) {
         match self.free.pop() {
             Some(slot) => self.slots[slot as usize] = Some(watcher),
@@ -150,23 +151,23 @@ impl Table {
         }
     }
 
-    /// The watcher in a slot that something names.
+    /// Returns the watcher in an occupied slot, for modification.
     pub fn at(&mut self, slot: u32) -> &mut Watcher {
-        self.slots[slot as usize].as_mut().expect("a slot that is named is taken")
+        self.slots[slot as usize].as_mut().expect("a referenced slot is occupied")
     }
 
-    /// The same, for reading.
+    /// Returns the watcher in an occupied slot.
     pub fn peek(&self, slot: u32) -> &Watcher {
-        self.slots[slot as usize].as_ref().expect("a slot that is named is taken")
+        self.slots[slot as usize].as_ref().expect("a referenced slot is occupied")
     }
 
-    /// Nothing names the slot any more.
+    /// Frees a slot. Nothing may refer to it any more.
     pub fn free(&mut self, slot: u32) {
         self.slots[slot as usize] = None;
         self.free.push(slot);
     }
 
-    /// Watchers, those that are gone and still named included.
+    /// Returns the number of occupied slots, including removed watchers that queued items still refer to.
     #[cfg(test)]
     pub fn len(&self) -> usize {
         self.slots.len() - self.free.len()

@@ -1,6 +1,7 @@
-//! A log on a disk that can lose power, and a model that knows what may be there afterwards.
+//! A test harness that runs a WAL on a simulated disk, together with a model of the states that recovery may
+//! return after a crash.
 
-#![allow(dead_code, reason = "each test binary uses its own part")]
+#![allow(dead_code, reason = "each test binary uses a different subset")]
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Recovered, 
 
 pub const IDENTITY: Identity = Identity { cluster: 0xc1, member: 0x3e };
 
-/// Small segments and blocks: every boundary comes up within a few pushes.
+/// Returns a configuration with small segments and blocks, so that a few pushes reach every boundary case.
 pub fn config(mode: Mode) -> Config {
     Config {
         mode,
@@ -27,13 +28,13 @@ pub fn config(mode: Mode) -> Config {
     }
 }
 
-/// What a log contains.
+/// The model of a WAL's contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
     pub term: u64,
     pub vote: Option<u64>,
     pub conf_state: Option<Bytes>,
-    /// All entries since the beginning; entry i stands at i - 1.
+    /// All entries from the beginning of the Raft log. Entry `i` is at position `i - 1`.
     pub entries: Vec<Entry>,
 }
 
@@ -43,16 +44,16 @@ impl State {
     }
 }
 
-/// A running member's log.
+/// An open WAL, its disk, and the model of what has been written to it.
 pub struct World {
     pub disk: MemDisk,
     pub writer: Writer,
     pub pcg: Pcg,
     pub mode: Mode,
-    /// The state after each step since the last start, under its position.
+    /// The expected state after each step since the last restart, with the position of the push.
     pub steps: Vec<(u64, State)>,
     pub position: u64,
-    /// What the durable index has applied.
+    /// The last entry in the simulated checkpoint.
     pub applied: EntryId,
     pub now: Instant,
 }
@@ -119,7 +120,7 @@ impl World {
         self.writer.push_conf_state(self.position, conf_state);
     }
 
-    /// Drops up to three entries above the applied one.
+    /// Truncates up to three entries, never including the applied entry.
     pub fn push_truncate(&mut self) {
         let last = self.state().last().index;
         let keep = last.saturating_sub(1 + self.pcg.below(3)).max(self.applied.index);
@@ -132,13 +133,13 @@ impl World {
         self.writer.push_truncate(self.position, keep);
     }
 
-    /// The state that is certainly durable.
+    /// Returns the index in `steps` of the latest state that the writer has reported as durable.
     pub fn durable_step(&self) -> usize {
         let durable = self.writer.durable();
         self.steps.iter().rposition(|(position, _)| *position <= durable).unwrap()
     }
 
-    /// The index checkpoints what is durable.
+    /// Simulates a checkpoint of all entries that are durable and have not been truncated.
     pub fn checkpoint(&mut self) {
         let (_, durable) = &self.steps[self.durable_step()];
         let now = self.state();
@@ -150,7 +151,7 @@ impl World {
         self.writer.release(self.applied.index, false);
     }
 
-    /// Submits what the writer wants done.
+    /// Submits all of the writer's pending operations to the disk.
     pub fn poll(&mut self, quiet: bool) {
         while let Some((token, op)) = self.writer.poll(quiet) {
             self.disk.submit(token, op);
@@ -166,7 +167,7 @@ impl World {
         }
     }
 
-    /// One random event.
+    /// Performs one random event: a push, a checkpoint, a timer tick, a poll, or a completion.
     pub fn event(&mut self) {
         match self.pcg.below(20) {
             0..=5 => {
@@ -191,7 +192,7 @@ impl World {
         }
     }
 
-    /// Finishes all that is under way.
+    /// Completes operations until everything that was pushed is durable.
     pub fn settle(&mut self) {
         loop {
             self.poll(true);
@@ -203,7 +204,7 @@ impl World {
         assert_eq!(self.writer.durable(), self.position);
     }
 
-    /// Checks that `recovered` is one of the states that may be there; returns which.
+    /// Verifies that `recovered` equals the durable state or a later one, and returns its index in `steps`.
     pub fn check(&self, recovered: &Recovered) -> usize {
         let least = self.durable_step();
         let is = |state: &State| {
@@ -228,17 +229,17 @@ impl World {
             );
         };
         assert_eq!(recovered.standing, Standing::Sound);
-        assert!(recovered.warnings.iter().all(|w| !w.contains("damaged")), "{:?}", recovered.warnings);
+        assert!(recovered.warnings.iter().all(|w| !w.contains("corrupt")), "{:?}", recovered.warnings);
         assert_eq!(recovered.boundary, self.applied);
         at
     }
 
-    /// What a restart on `disk` finds.
+    /// Runs recovery on `disk` as a single voter.
     pub fn recover_on(&self, disk: &mut MemDisk) -> Result<Recovered, RecoverError> {
         recover(disk, IDENTITY, self.applied, Voters::Single)
     }
 
-    /// Restarts on the present disk, which must hold one of the possible states.
+    /// Recovers and reopens the WAL on the current disk, verifying the recovered state against the model.
     pub fn restart(&mut self) {
         let mut disk = self.disk.clone();
         let recovered = self.recover_on(&mut disk).unwrap_or_else(|error| panic!("{error}"));
@@ -251,7 +252,8 @@ impl World {
         self.position = 0;
     }
 
-    /// Power is cut at the `nth` disk operation of a restart on `disk`; false if the restart needs fewer.
+    /// Restarts on `disk` with a power failure at operation `nth`. Returns `false` if the restart finished
+    /// before reaching that operation.
     pub fn interrupted_restart(&self, disk: &mut MemDisk, nth: u64, pcg: &mut Pcg) -> bool {
         disk.inject(disk.operations() + nth, Fault::PowerCut);
         let done = self
@@ -262,7 +264,7 @@ impl World {
     }
 }
 
-/// Names and lengths of the segments of `disk`.
+/// Returns the name and length of each WAL segment on `disk`.
 pub fn segments(disk: &mut MemDisk) -> Vec<(FileName, u64)> {
     disk.list().unwrap().into_iter().filter(|(file, _)| matches!(file, FileName::Log(_))).collect()
 }

@@ -1,16 +1,12 @@
-//! Commands as etcd answers them, and as no slicing and no cold page may change them.
+//! Tests that commands give etcd's responses, regardless of slicing and cache misses.
+//!
+//! `recorded` checks responses that were recorded from etcd, and `random` compares random commands with the
+//! reference implementation in `model`. Both run on the test store in `world`, which tests of other modules
+//! also use. `resolved` defines the form in which responses are compared.
 
-// What etcd would answer.
 mod model;
-
-// Answers in words.
-mod show;
-
-// A store that is driven in slices.
-pub(crate) mod world;
-
-// What was seen on etcd.
-mod facts;
-
-// Random commands.
 mod random;
+mod recorded;
+mod resolved;
+mod txn_checks;
+pub(crate) mod world;

@@ -1,8 +1,8 @@
-//! What etcd would answer, by the simplest means: the whole map of keys at every revision.
+//! A simple reference implementation of etcd's semantics, which stores a full key map for every revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::show::{Kv, Shown};
+use super::resolved::{Kv, Shown};
 use crate::error::ApiError;
 use crate::lease::record::Lease;
 use crate::request::{
@@ -11,28 +11,29 @@ use crate::request::{
 };
 use crate::types::LeaseId;
 
-/// Keys alive at one revision.
+/// The live keys at one revision.
 pub type Keys = BTreeMap<Vec<u8>, Kv>;
 
-/// All revisions.
+/// The state of the reference store.
 pub struct Model {
-    /// The first is revision 1, the empty store.
+    /// The keys at each revision. Element 0 is revision 1, the empty store.
     revisions: Vec<Keys>,
     compacted: i64,
     alarms: BTreeSet<(u64, AlarmKind)>,
     leases: BTreeMap<LeaseId, Lease>,
 }
 
-/// A transaction being executed; a single operation counts as one.
+/// A transaction in progress. A standalone operation is executed as a transaction too.
 struct Open {
-    /// The keys it leaves.
+    /// The keys after the operations executed so far.
     keys: Keys,
-    /// The revision before it.
+    /// The revision before the transaction.
     revision: i64,
     changed: bool,
 }
 
 impl Open {
+    /// Returns the revision for response headers, which advances at the transaction's first change.
     fn seen(&self) -> i64 {
         self.revision + i64::from(self.changed)
     }
@@ -56,7 +57,7 @@ impl Model {
         self.compacted
     }
 
-    /// Keys alive at a revision.
+    /// Returns the live keys at `revision`.
     pub fn keys_at(&self, revision: i64) -> &Keys {
         &self.revisions[revision as usize - 1]
     }
@@ -112,7 +113,7 @@ impl Model {
                 }
                 Ok(Shown::LeaseCheckpoint { revision: self.revision() })
             }
-            Write::Auth(request) => unreachable!("{request:?} is none of the model's"),
+            Write::Auth(request) => unreachable!("the model does not support {request:?}"),
         }
     }
 
@@ -145,7 +146,7 @@ impl Model {
         shown
     }
 
-    /// A range outside a transaction.
+    /// Executes a range outside a transaction.
     pub fn range(&self, range: &Range<'_>) -> Result<Shown, ApiError> {
         let current = self.revision();
         match range.revision {
@@ -156,7 +157,7 @@ impl Model {
         }
     }
 
-    /// A transaction that only reads.
+    /// Executes a read-only transaction.
     pub fn read(&self, txn: &Txn<'_>) -> Result<Shown, ApiError> {
         self.check_path(txn)?;
         let revision = self.revision();
@@ -180,7 +181,7 @@ impl Model {
         self.check_ops(self.branch(txn), &mut self.keys_at(self.revision()).clone())
     }
 
-    /// `left` are the keys that deletes so far leave: keeping the value of another is what etcd dies of.
+    /// Checks the operations of a branch in execution order. `remaining` tracks the keys that still exist.
     fn check_ops(&self, ops: &[Op<'_>], left: &mut Keys) -> Result<(), ApiError> {
         ops.iter().try_for_each(|op| match op {
             Op::Txn(nested) => self.check_ops(self.branch(nested), left),
@@ -225,7 +226,7 @@ impl Model {
             Op::Put(put) => open.put(put),
             Op::DeleteRange(delete) => open.delete(delete),
             Op::Txn(nested) => self.execute(open, nested),
-            Op::Unset => unreachable!("refused before"),
+            Op::Unset => unreachable!("an unset operation is rejected before execution"),
         });
         Shown::Txn { revision: None, succeeded, ops: ops.collect() }
     }
@@ -322,7 +323,7 @@ fn holds(keys: &Keys, compare: &Compare<'_>) -> bool {
     if found.is_empty() { holds(None) } else { found.into_iter().all(|kv| holds(Some(kv))) }
 }
 
-/// etcd's steps, one after the other.
+/// Computes a range response with etcd's steps in etcd's order: fetch, filter, sort, and apply the limit.
 fn list(keys: &Keys, range: &Range<'_>, revision: i64) -> Shown {
     let mut kvs: Vec<Kv> = inside(keys, range.keys).cloned().collect();
     let count = kvs.len() as i64;
@@ -338,7 +339,7 @@ fn list(keys: &Keys, range: &Range<'_>, revision: i64) -> Shown {
     kvs.retain(|kv| filter.min_mod == 0 || kv.modified >= filter.min_mod);
     kvs.retain(|kv| filter.max_create == 0 || kv.created <= filter.max_create);
     kvs.retain(|kv| filter.min_create == 0 || kv.created >= filter.min_create);
-    // Up to twelve pairs etcd's sort keeps the order of equal ones, in both directions.
+    // For up to twelve pairs, etcd's sort keeps the order of ties in both directions.
     let descending = range.order == SortOrder::Descend;
     kvs.sort_by(|a, b| {
         let (a, b) = if descending { (b, a) } else { (a, b) };

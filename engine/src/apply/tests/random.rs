@@ -1,7 +1,8 @@
-//! Random commands and reads against the model, however they are sliced and whatever leaves memory.
+//! Compares random commands and reads with the reference model, under varying slice sizes and cache
+//! evictions.
 
 use super::model::Model;
-use super::show::Shown;
+use super::resolved::Shown;
 use super::world::{Reading, World};
 use crate::apply::read_txn;
 use crate::error::ApiError;
@@ -13,7 +14,7 @@ use crate::request::{
 use crate::types::LeaseId;
 use crate::validate;
 
-/// Keys and values that requests borrow.
+/// The keys and values that generated requests borrow.
 struct Pool {
     keys: Vec<Vec<u8>>,
     values: Vec<Vec<u8>>,
@@ -49,7 +50,7 @@ impl Pool {
     }
 }
 
-/// Makes requests that a server would let pass.
+/// Generates random requests that pass validation.
 struct Maker<'p> {
     pool: &'p Pool,
     random: Random,
@@ -62,7 +63,7 @@ impl<'p> Maker<'p> {
         self.random.below(n) == 0
     }
 
-    /// A number near the revisions in use.
+    /// Returns a revision between the compaction revision and the current revision, or up to two beyond them.
     fn near_revision(&mut self) -> i64 {
         self.compacted - 2 + self.random.below((self.revision - self.compacted + 5) as usize) as i64
     }
@@ -75,7 +76,7 @@ impl<'p> Maker<'p> {
         Put { key, value, lease, prev_kv: self.one_in(2), ignore_value, ignore_lease }
     }
 
-    /// Few, so that they exist at about half of the times they are asked for.
+    /// Picks one of a few lease IDs, so that the lease exists about half of the time.
     fn lease(&mut self) -> LeaseId {
         LeaseId([7, -7, i64::MAX, 8, i64::MIN][self.random.below(5)])
     }
@@ -197,7 +198,7 @@ impl<'p> Maker<'p> {
         }
     }
 
-    /// Mostly lowered again, so that most writes go through.
+    /// Generates an alarm request. [`deactivate_alarm`] clears alarms regularly so that most writes succeed.
     fn alarm(&mut self) -> Alarm {
         let kind = [AlarmKind::NoSpace, AlarmKind::Corrupt, AlarmKind::None][self.random.below(3)];
         let action = [AlarmAction::Activate, AlarmAction::Get, AlarmAction::Deactivate][self.random.below(3)];
@@ -205,13 +206,15 @@ impl<'p> Maker<'p> {
     }
 }
 
-/// A read that began at some version, and what it must answer.
+/// A read in progress, and the response that the model gave when it began.
 struct Expected {
     reading: Reading,
     shown: Result<Shown, ApiError>,
     what: String,
 }
 
+/// Applies `commands` random writes to the store and the model, with reads in between, and compares the
+/// results.
 fn run(seed: u64, commands: usize, slice_max: usize, evict_one_in: usize, resident_bytes: usize) -> World {
     let pool = Pool::new();
     let mut world = World::new(seed, slice_max, evict_one_in, resident_bytes);
@@ -228,7 +231,7 @@ fn run(seed: u64, commands: usize, slice_max: usize, evict_one_in: usize, reside
             if let Some(answer) = world.slice(&mut pending) {
                 break answer;
             }
-            // Whatever is half done, readers see the last publication.
+            // While a command is partly applied, readers must see the last published version.
             let key = pool.key(&mut maker.random);
             check_published(&mut world, &model, published, key);
             advance_readings(&mut world, &mut readings, &mut maker.random);
@@ -254,7 +257,8 @@ fn run(seed: u64, commands: usize, slice_max: usize, evict_one_in: usize, reside
     world
 }
 
-/// Lets most of the run happen without alarms.
+/// Returns the request that deactivates one of the possible alarms, so that most of a run has no active
+/// alarm.
 fn lower_alarms(n: usize) -> Write<'static> {
     let kind = if n % 80 < 40 { AlarmKind::NoSpace } else { AlarmKind::Corrupt };
     Write::Alarm(Alarm { action: AlarmAction::Deactivate, member: (n / 80 % 2) as u64, kind })
@@ -271,7 +275,7 @@ fn check_published(world: &mut World, model: &Model, revision: i64, key: &[u8]) 
     assert_eq!(found, expected, "{} at {revision}", key.escape_ascii());
 }
 
-/// The stored leases and what is attached to them are the model's.
+/// Checks that the stored leases and their attached keys match the model.
 fn check_leases(world: &mut World, model: &Model) {
     let keys = model.keys_at(model.revision());
     for id in [7, -7, i64::MAX, 8, i64::MIN].map(LeaseId) {
@@ -300,7 +304,7 @@ fn begin_reading(world: &mut World, model: &Model, readings: &mut Vec<Expected>,
     }
 }
 
-/// One slice of about half of the reads.
+/// Advances each read by one slice with probability one half, and checks those that finish.
 fn advance_readings(world: &mut World, readings: &mut Vec<Expected>, random: &mut Random) {
     let mut at = 0;
     while at < readings.len() {
@@ -316,20 +320,20 @@ fn advance_readings(world: &mut World, readings: &mut Vec<Expected>, random: &mu
 }
 
 #[test]
-fn commands_and_reads_in_memory() {
+fn random_commands_match_the_model_in_memory() {
     for seed in 0..40 {
         run(seed, 120, 1 << 20, 0, 1 << 30);
     }
 }
 
 #[test]
-fn commands_and_reads_in_tiny_slices() {
+fn random_commands_match_the_model_in_tiny_slices() {
     let worlds = (100..140).map(|seed| run(seed, 160, 1 + seed as usize % 5, 0, 1 << 30));
     assert!(worlds.map(|world| world.stops).sum::<u64>() > 10_000);
 }
 
 #[test]
-fn commands_and_reads_with_everything_cold() {
+fn random_commands_match_the_model_with_cache_misses() {
     let worlds: Vec<World> = (200..230).map(|seed| run(seed, 200, 1 + seed as usize % 50, 2, 0)).collect();
     assert!(worlds.iter().map(|world| world.cold_records).sum::<u64>() > 100);
     assert!(worlds.iter().map(|world| world.store.pages().misses.get()).sum::<u64>() > 1000);

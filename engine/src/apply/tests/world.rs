@@ -1,10 +1,10 @@
-//! A store whose pages and records leave memory, driven in slices.
+//! A test store that runs commands and reads in slices of random size and can evict pages and records.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::show::{Kv, Shown};
+use super::resolved::{Kv, Shown};
 use crate::apply::Applying;
 use crate::apply::read_txn::ReadTxn;
 use crate::auth::By;
@@ -25,32 +25,32 @@ use crate::request::{Range, Txn, Write};
 use crate::response::{DeleteAnswer, KvList, Kvs, OpAnswer, PutAnswer, RangeAnswer, Response, TxnAnswer};
 use crate::types::{LeaseId, Seq};
 
-/// The store, its disk, and what it has cost.
+/// A store on an in-memory disk, with counters for interruptions and cache misses.
 pub struct World {
     pub store: Store<TestPages>,
     disk: MemDisk,
     pub random: Random,
-    /// Largest budget of a slice.
+    /// The maximum budget of a slice.
     slice_max: usize,
-    /// One page in so many leaves memory at each publication; 0: none does.
+    /// Each publication evicts one in this many pages. Zero disables eviction.
     evict_one_in: usize,
-    /// Slices that ended early.
+    /// The number of slices that ended before their task was done.
     pub stops: u64,
-    /// Records and tables that were cold.
+    /// The number of cache misses on the history.
     pub cold_records: u64,
 }
 
-/// A command that is not finished.
+/// A command that has not been fully applied.
 pub struct Pending(Applying);
 
-/// A read under way, at the version it began with.
+/// A read in progress, which sees the version at which it began.
 pub enum Reading {
     Range(Box<RangeTask>),
     Txn(ReadTxn),
 }
 
 impl World {
-    /// Everything stays in memory and nothing is sliced.
+    /// Creates a store that evicts nothing and whose budgets are large enough to avoid slicing.
     pub fn calm() -> World {
         World::new(0, 1 << 20, 0, 1 << 30)
     }
@@ -78,7 +78,7 @@ impl World {
         Budget(1 + self.random.below(self.slice_max) as u32)
     }
 
-    /// Brings in what was cold.
+    /// Loads the page or history data that caused a cache miss.
     pub fn warm(&mut self, cold: Cold) {
         match cold {
             Cold::Page(no) => self.store.pages_mut().bring_in(no),
@@ -91,6 +91,7 @@ impl World {
         }
     }
 
+    /// Performs all pending disk operations of the history.
     pub fn drive_history(&mut self) {
         while let Some((token, op)) = self.store.history_mut().poll_disk() {
             let outcome = self.disk.run(op);
@@ -98,7 +99,7 @@ impl World {
         }
     }
 
-    /// Repeats a read of the published version until nothing it needs is cold.
+    /// Runs `read` on the published version, and retries it after each cache miss.
     pub fn read<T>(&mut self, read: impl Fn(&View<'_, TestPages>) -> Result<T, Cold>) -> T {
         loop {
             match read(&self.store.view()) {
@@ -108,7 +109,7 @@ impl World {
         }
     }
 
-    /// The keys attached to a lease.
+    /// Returns the keys attached to a lease.
     pub fn lease_keys(&mut self, id: LeaseId) -> Vec<Vec<u8>> {
         self.read(|view| {
             let mut keys = Vec::new();
@@ -127,19 +128,19 @@ impl World {
         Pending(Applying::new(Bytes::from(entry)).unwrap())
     }
 
-    /// One slice of a command.
+    /// Applies one slice of a command. Returns the result if the command is done.
     pub fn slice(&mut self, pending: &mut Pending) -> Option<Result<Response, ApiError>> {
         let mut budget = self.budget();
         match pending.0.advance(&mut self.store, &mut budget) {
             Ok(Progress::Done(answer)) => return Some(answer),
-            Ok(Progress::More) => assert_eq!(budget.0, 0, "a slice that ends early was not used up"),
+            Ok(Progress::More) => assert_eq!(budget.0, 0, "a slice ended early with budget left"),
             Err(cold) => self.warm(cold),
         }
         self.stops += 1;
         None
     }
 
-    /// Applies and publishes.
+    /// Applies a write to completion, publishes it, and returns its response.
     pub fn run(&mut self, write: &Write<'_>) -> Result<Shown, ApiError> {
         let mut pending = self.begin(write);
         let answer = loop {
@@ -158,7 +159,7 @@ impl World {
         self.published();
     }
 
-    /// The same with everything that a checkpoint holds.
+    /// Publishes the store together with all the state that a checkpoint needs.
     pub fn publish_for_checkpoint(&mut self) {
         while let Err(cold) = self.store.publish_for_checkpoint() {
             self.warm(cold);
@@ -183,7 +184,7 @@ impl World {
         Reading::Txn(ReadTxn::new(&self.store.view(), txn))
     }
 
-    /// One slice of a read.
+    /// Runs one slice of a read. Returns the result if the read is done.
     pub fn read_slice(&mut self, reading: &mut Reading) -> Option<Result<Response, ApiError>> {
         let mut budget = self.budget();
         let view = self.store.view();
@@ -197,14 +198,14 @@ impl World {
         };
         match progress {
             Ok(Progress::Done(answer)) => return Some(answer),
-            Ok(Progress::More) => assert_eq!(budget.0, 0, "a slice that ends early was not used up"),
+            Ok(Progress::More) => assert_eq!(budget.0, 0, "a slice ended early with budget left"),
             Err(cold) => self.warm(cold),
         }
         self.stops += 1;
         None
     }
 
-    /// A range in one go.
+    /// Runs a range to completion.
     pub fn range(&mut self, range: &Range<'_>) -> Result<Shown, ApiError> {
         if range::is_single(range) {
             let answer = self.read(|view| range::read_one(view, range))?;
@@ -218,7 +219,7 @@ impl World {
         }
     }
 
-    /// A transaction that only reads, in one go.
+    /// Runs a read-only transaction to completion.
     pub fn read_txn(&mut self, txn: &Txn<'_>) -> Result<Shown, ApiError> {
         let mut reading = self.begin_txn(txn);
         loop {
@@ -228,7 +229,7 @@ impl World {
         }
     }
 
-    /// Reads an answer's records, and checks the lengths it promised.
+    /// Reads the records that a response refers to, and checks the encoded lengths that it declares.
     pub fn show(&mut self, answer: Response) -> Shown {
         match answer {
             Response::Range(answer) => self.show_range(answer),
@@ -243,8 +244,8 @@ impl World {
             Response::LeaseGrant { revision, id, ttl } => Shown::LeaseGrant { revision: revision.0, id, ttl },
             Response::LeaseRevoke { revision, .. } => Shown::LeaseRevoke { revision: revision.0 },
             Response::LeaseCheckpoint { revision, .. } => Shown::LeaseCheckpoint { revision: revision.0 },
-            Response::Members { .. } => unreachable!("no command changes members"),
-            Response::Auth { answer, .. } => unreachable!("nobody asked for {answer:?}"),
+            Response::Members { .. } => unreachable!("commands do not change the membership"),
+            Response::Auth { answer, .. } => unreachable!("unexpected auth response {answer:?}"),
         }
     }
 
@@ -295,17 +296,17 @@ impl World {
     fn show_list(&mut self, list: &KvList) -> Vec<Kv> {
         let shown: Vec<(Kv, u64)> = list.seqs.iter().map(|&seq| self.kv(seq, list.keys_only)).collect();
         let encoded_len: u64 = shown.iter().map(|(_, len)| len).sum();
-        assert_eq!(list.encoded_len, encoded_len, "promised and real length of {list:?}");
+        assert_eq!(list.encoded_len, encoded_len, "declared and actual length of {list:?}");
         shown.into_iter().map(|(kv, _)| kv).collect()
     }
 
-    /// A record as a pair, and its length in an answer.
+    /// Returns the key-value pair of a record and its encoded length in a response.
     fn kv(&mut self, seq: Seq, keys_only: bool) -> (Kv, u64) {
         loop {
             let cold = match self.store.history().records().record(seq) {
                 Ok(record) => {
-                    let record = record.expect("an answer names records that exist");
-                    assert!(!record.is_tombstone(), "an answer names tombstone {seq}");
+                    let record = record.expect("the response refers to a missing record");
+                    assert!(!record.is_tombstone(), "the response refers to tombstone {seq}");
                     let fields = record.fields();
                     let value = if keys_only { &[] } else { fields.value };
                     let kv = Kv {
@@ -325,7 +326,8 @@ impl World {
     }
 }
 
-/// Field tag and length before the message; the same before the value, which `keys_only` leaves out.
+/// Computes the encoded size of one `KeyValue` field, including its tag and length. With `keys_only`, the
+/// value and its tag and length are subtracted.
 fn encoded_len(wire_len: usize, value_len: usize, keys_only: bool) -> u64 {
     let varint_len = |value: usize| if value == 0 { 1 } else { value.ilog2() as usize / 7 + 1 };
     let value_field = if value_len == 0 || !keys_only { 0 } else { 1 + varint_len(value_len) + value_len };

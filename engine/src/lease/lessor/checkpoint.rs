@@ -1,11 +1,13 @@
-//! How much time long leases have left, noted in the log now and then: a successor that knew nothing would give them all
-//! their time again, and one that nobody renews would live on with every change of the leader (etcd's checkpoints of
-//! leases).
+//! Lease checkpoints, which periodically record the remaining TTL of long leases in the Raft log.
 //!
-//! A note is outdated by a renewal, and who leads next must not find an outdated one: the lease would end before the time
-//! that was promised. So a lease that has a note, or may have one under way, is renewed only when the log says that the
-//! note is void. That costs a renewal one wait for the log per interval. All this is proposed by the one member that
-//! decides when leases run out, in one batch at a time, so notes and their ends are applied in the order they were made.
+//! Without checkpoints, every new leader resets each lease to its full TTL, so a lease that is never renewed
+//! can survive indefinitely across leader changes. etcd has the same feature.
+//!
+//! A renewal makes a checkpoint obsolete, and a new leader that used it would expire the lease earlier than
+//! the client was promised. A lease that has a checkpoint, or may have one in flight, is therefore renewed
+//! only after an entry that clears the checkpoint has been applied. This costs each lease at most one wait
+//! for the log per checkpoint interval. Only the primary proposes these entries, one batch at a time, so they
+//! are applied in the order in which they were created.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -14,24 +16,26 @@ use super::{Lessor, seconds_up};
 use crate::request::LeaseCheckpoint;
 use crate::types::LeaseId;
 
-/// Time between two notes of a lease, as in etcd.
+/// The time between two checkpoints of a lease, as in etcd.
 pub const NOTE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Leases in one entry of the log, at most.
+/// Maximum number of leases in one log entry.
 const BATCH_MAX: usize = 1000;
 
-/// What is to be noted.
+/// The checkpoints that are scheduled, waiting to be cleared, or in flight.
 #[derive(Debug, Default)]
 pub(super) struct Notes {
-    /// None if notes are not made; those of earlier times end all the same.
+    /// The checkpoint interval, or `None` if checkpoints are disabled. Existing ones are cleared in either
+    /// case.
     every: Option<Duration>,
-    /// When a lease is next, in order. Those whose timer names another moment are void.
+    /// Scheduled checkpoints in time order. An entry is stale if it differs from the lease's `checkpoint_at`.
     next: VecDeque<(Instant, LeaseId)>,
-    /// Leases whose note is to end, for a renewal waits.
+    /// Leases whose checkpoint must be cleared because a renewal is waiting.
     void: VecDeque<LeaseId>,
-    /// The batch that was proposed and not answered.
+    /// The batch that has been proposed but has not completed.
     under_way: Vec<LeaseCheckpoint>,
-    /// The last batch came to nothing: the next one waits for another turn, and asks for none.
+    /// Whether the last batch failed. If so, the retry waits for the next regular event-loop iteration, so
+    /// that the loop does not spin.
     refused: bool,
 }
 
@@ -42,22 +46,23 @@ impl Notes {
 }
 
 impl Lessor {
-    /// The time left of a lease, `left` seconds now, is noted in a while, unless it will have run out by then.
+    /// Schedules a checkpoint one interval from now, unless one is already scheduled or the lease, which has
+    /// `remaining` seconds left, will have expired by then.
     pub(super) fn plan_note(&mut self, now: Instant, id: LeaseId, left: i64) {
         let Some(every) = self.notes.every else { return };
-        let timer = self.leases.get_mut(&id).expect("a lease that exists");
+        let timer = self.leases.get_mut(&id).expect("the lease must exist");
         if timer.note_at.is_none() && left > every.as_secs() as i64 {
             timer.note_at = Some(now + every);
             self.notes.next.push_back((now + every, id));
         }
     }
 
-    /// A renewal waits for the end of the lease's note.
+    /// Queues the clearing of a lease's checkpoint.
     pub(super) fn void_note(&mut self, id: LeaseId) {
         self.notes.void.push_back(id);
     }
 
-    /// This member decides no more.
+    /// Discards all scheduled work when the lessor stops being primary.
     pub(super) fn forget_notes(&mut self) {
         self.notes.next.clear();
         self.notes.void.clear();
@@ -66,8 +71,10 @@ impl Lessor {
         }
     }
 
-    /// What is to be noted in one entry; empty while there is nothing, or another batch is under way.
-    /// [`Lessor::on_notes_answered`] makes room for the next.
+    /// Returns the next batch of checkpoints to propose as one log entry, with clears first.
+    ///
+    /// The batch is empty if nothing is due or another batch is in flight. The caller must report the outcome
+    /// of a non-empty batch with [`Lessor::on_checkpoints_completed`].
     pub fn poll_notes(&mut self, now: Instant) -> Vec<LeaseCheckpoint> {
         if !self.notes.under_way.is_empty() {
             return Vec::new();
@@ -84,25 +91,30 @@ impl Lessor {
         batch
     }
 
+    /// Creates the checkpoint that was scheduled for time `at`, if it is still needed, and schedules the
+    /// next.
     fn note(&mut self, now: Instant, at: Instant, id: LeaseId) -> Option<LeaseCheckpoint> {
         let timer = self.leases.get_mut(&id).filter(|timer| timer.note_at == Some(at))?;
         timer.note_at = None;
-        let due = timer.due.expect("a primary knows when leases run out");
-        // One that has run out is about to be revoked.
+        let due = timer.due.expect("a primary has an expiry time for every lease");
+        // An expired lease is about to be revoked and needs no checkpoint.
         let remaining = seconds_up(due.checked_duration_since(now).filter(|left| !left.is_zero())?);
-        // Nothing to tell of a lease that has all its time, and nothing to add to a note that is about to end.
+        // Skip a lease that still has its full TTL, or whose checkpoint is about to be cleared.
         let tells = remaining < timer.ttl && !self.waiting.contains_key(&id);
         timer.noted |= tells;
         self.plan_note(now, id, remaining);
         tells.then_some(LeaseCheckpoint { id, remaining })
     }
 
-    /// Whether renewals wait for a batch that can be proposed.
+    /// Returns whether renewals are waiting for a batch that can be proposed immediately.
     pub fn has_notes(&self) -> bool {
         self.notes.under_way.is_empty() && !self.notes.void.is_empty() && !self.notes.refused
     }
 
-    /// The batch of [`Lessor::poll_notes`] was answered, or is not proposed any more.
+    /// Reports that the batch from [`Lessor::poll_checkpoints`] has completed.
+    ///
+    /// `applied` is false if it failed or was withdrawn. Clears that renewals still wait for are then queued
+    /// again.
     pub fn on_notes_answered(&mut self, noted: bool) {
         self.notes.refused = !noted;
         for LeaseCheckpoint { id, remaining } in std::mem::take(&mut self.notes.under_way) {

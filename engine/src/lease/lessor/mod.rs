@@ -1,20 +1,24 @@
-//! When leases run out: the leader's knowledge, which nobody else has and no disk keeps.
+//! Tracks when leases expire. Only the leader has this information, and it is never written to disk.
+//!
+//! Every member has a [`Lessor`] that knows all leases. As in etcd, the lessor is *primary* while its member
+//! is the leader and has applied all entries of earlier terms. Only a primary renews and expires leases.
 //!
 //! ```text
-//!   granted ──► timed ──► expired ──► handed out ──► revoked
-//!                ▲ │          ▲            │
-//!                └─┘          └────────────┘ not revoked in time: once more
+//!   granted ──► alive ──► expired ──► queued for revocation ──► revoked
+//!                ▲ │         ▲                 │
+//!                └─┘         └─────────────────┘ not revoked in time: retry
 //!              renewed
 //! ```
-//! A lease stands in `looks` under the moment to look at it next. Renewing changes its due time and leaves that
-//! moment alone: a lease that is found before its due time is put back, so a renewal costs one look into a map however
-//! many leases there are.
 //!
-//! A lease that has run out cannot be renewed: whoever tries waits until it is revoked.
+//! Each lease has one entry in `check_queue`, ordered by the time at which it is next examined. A renewal
+//! changes the expiry time but leaves that entry alone. If the lease has not expired when its entry comes up,
+//! it is requeued. A renewal therefore costs one map lookup, regardless of the number of leases.
 //!
-//! Pace, as in etcd's `server/lease/lessor.go`: a check every 500 ms hands out at most 500 leases, and of the
-//! revocations proposed at most 16 are unanswered. So 100,000 leases that run out at once are a steady trickle among
-//! the other writes.
+//! An expired lease cannot be renewed. The renewal waits until the lease has been revoked.
+//!
+//! Expiry is rate limited as in etcd's `server/lease/lessor.go`. A check runs every 500 ms and queues at most
+//! 500 leases, and at most 16 revocations are in flight. If 100,000 leases expire at once, their revocations
+//! are spread out among the other writes.
 
 mod checkpoint;
 
@@ -31,82 +35,85 @@ use crate::seeded::{self, Bug};
 use crate::types::LeaseId;
 use checkpoint::Notes;
 
-/// Time between two checks.
+/// The time between two checks for expired leases.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Leases a check hands out, at most.
+/// Maximum number of expired leases that are queued for revocation.
 pub const EXPIRED_MAX: usize = 500;
 
-/// Revocations proposed and not answered, at most.
+/// Maximum number of revocations that have been proposed but have not completed.
 pub const REVOKES_MAX: usize = 16;
 
-/// Leases a check looks at, at most; if there are more to look at, the next one comes soon.
+/// Maximum number of leases that one check examines.
 const LOOKS_MAX: usize = 2000;
 
-/// How soon.
+/// The delay before the next check if a check stopped at [`EXAMINED_MAX`].
 const NEXT_LOOKS: Duration = Duration::from_millis(10);
 
-/// Leases that may run out in one second after a change of the leader, if there are at least [`SPREAD_MIN`].
+/// The target number of expirations per second when a new leader spreads out expiry times.
 const SPREAD_PER_SECOND: u32 = 750;
+/// The minimum number of leases for which a new leader spreads out expiry times.
 const SPREAD_MIN: usize = 1000;
 
-/// What a try to renew a lease came to.
+/// The result of an attempt to renew a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// It has all its time again: so many seconds.
+    /// The lease was renewed. The value is its TTL in seconds.
     Renewed(i64),
-    /// There is no such lease.
+    /// The lease does not exist.
     Gone,
-    /// Something must happen first; then try again.
+    /// The renewal cannot be decided yet. The caller must wait for the given condition.
     Later(Later),
 }
 
-/// What a renewal waits for.
+/// The condition that a blocked renewal waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Later {
-    /// The lease's revocation, which is on its way.
+    /// The lease has expired, and its revocation must be applied.
     Revoked,
-    /// That the note of the time it had left is void.
+    /// The lease's checkpoint must be cleared through the log.
     Cleared,
-    /// That this member leads and has applied everything its predecessors committed.
+    /// This member must be the leader and have applied all entries of earlier terms.
     Primary,
-    /// What the leader says, which is another member.
+    /// Another member is the leader, and the renewal must be forwarded to it.
     Leader,
-    /// That this member still leads: another one may know the lease.
+    /// This member must confirm that it is still the leader, because a newer leader may have granted or
+    /// revoked the lease.
     Confirmed,
 }
 
-/// What happened since the start.
+/// Lease counters since the process started, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Leases granted.
+    /// The number of leases granted.
     pub granted: u64,
-    /// Leases revoked, those that ran out too.
+    /// The number of leases revoked, including expired ones.
     pub revoked: u64,
-    /// Renewals.
+    /// The number of renewals.
     pub renewed: u64,
-    /// Leases that ran out.
+    /// The number of leases that this member revoked because they expired.
     pub expired: u64,
-    /// Times to live granted, in seconds, since the last time somebody took them; the newest [`TTLS_MAX`].
+    /// The TTLs in seconds granted since the last [`Lessor::take_ttls`], limited to the newest [`TTLS_MAX`].
     pub ttls: VecDeque<i64>,
 }
 
-/// Times to live kept for whoever counts them.
+/// Maximum number of granted TTLs that are buffered for metrics.
 pub const TTLS_MAX: usize = 4096;
 
-/// A lease's time.
+/// The in-memory state of one lease.
 #[derive(Clone, Copy, Debug)]
 struct Timer {
+    /// The granted TTL in seconds.
     ttl: i64,
-    /// Seconds left as noted; 0 is no note.
+    /// The remaining TTL in seconds according to the last applied checkpoint, or 0 if there is none.
     remaining: i64,
-    /// A note is stored, or was proposed since the last one was void.
+    /// Whether this primary has proposed a checkpoint that has not been cleared since.
     noted: bool,
-    /// When the next one is to be made.
+    /// The time of the next checkpoint, if one is scheduled.
     note_at: Option<Instant>,
-    /// When it runs out, while this member leads.
+    /// The expiry time. It is only known while the lessor is primary.
     due: Option<Instant>,
-    /// Its place in `looks`.
+    /// The time under which the lease is filed in `check_queue`.
     look: Option<Instant>,
 }
 
@@ -115,35 +122,40 @@ impl Timer {
         Timer { ttl, remaining, noted: false, note_at: None, due: None, look: None }
     }
 
-    /// Seconds that a new leader gives it.
+    /// Returns the TTL in seconds that a new leader assigns: the checkpointed TTL if any, otherwise the full
+    /// TTL.
     fn left(&self) -> i64 {
         if self.remaining > 0 { self.remaining } else { self.ttl }
     }
 }
 
-/// All leases and their times.
+/// The state machine that tracks all leases and decides when they expire.
 #[derive(Debug)]
 pub struct Lessor {
     leases: HashMap<LeaseId, Timer>,
+    /// The leases, ordered by the time at which they are next examined. It is empty unless primary.
     looks: BTreeSet<(Instant, LeaseId)>,
     next_check: Instant,
-    /// Handed out and not proposed.
+    /// Expired leases whose revocation has not been proposed yet.
     expired: VecDeque<LeaseId>,
-    /// Proposed and not answered.
+    /// The number of revocations that have been proposed but have not completed.
     revokes: usize,
+    /// The delay before an expired lease that still exists is queued for revocation again.
     retry: Duration,
     primary: bool,
     notes: Notes,
-    /// Renewals that wait for a lease's revocation, or for the end of its note.
+    /// Renewals that wait until a lease is revoked or its checkpoint is cleared.
     waiting: BTreeMap<LeaseId, Vec<CallId>>,
-    /// Those that wait for [`Lessor::promote`], oldest first.
+    /// Renewals that wait for [`Lessor::promote`], with their deadlines, oldest first.
     waiting_for_primary: VecDeque<(Instant, CallId)>,
     stats: Stats,
 }
 
 impl Lessor {
-    /// The leases that are stored. A lease whose revocation was not answered is handed out again after `retry`; the time
-    /// left is noted `every` so often, or never.
+    /// Creates a lessor that is not primary from the stored leases.
+    ///
+    /// An expired lease that has not been revoked after `retry` is queued for revocation again. `interval` is
+    /// the time between lease checkpoints, or `None` to disable them.
     pub fn new(
         leases: impl Iterator<Item = (LeaseId, Lease)>,
         now: Instant,
@@ -165,7 +177,11 @@ impl Lessor {
         }
     }
 
-    /// A lease was granted.
+    /// Registers a lease whose grant has been applied. `ttl` is in seconds.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the lease already exists.
     pub fn on_granted(&mut self, now: Instant, id: LeaseId, ttl: i64) {
         let due = self.primary.then(|| now + seconds(ttl));
         let before = self.leases.insert(id, Timer::new(Lease { ttl, remaining: 0 }));
@@ -181,19 +197,24 @@ impl Lessor {
         self.stats.ttls.push_back(ttl);
     }
 
-    /// A lease was revoked. Returns the renewals that waited for that.
+    /// Removes a lease whose revocation has been applied. Returns the renewals that were waiting for it.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the lease does not exist.
     pub fn on_revoked(&mut self, id: LeaseId) -> Vec<CallId> {
         let timer = self.leases.remove(&id).unwrap_or_else(|| panic!("lease {} was revoked twice", id.0));
         if let Some(look) = timer.look {
             self.looks.remove(&(look, id));
         }
-        // The next lease with this id has not run out.
+        // The ID may be granted again, and the new lease must not be revoked in place of this one.
         self.expired.retain(|&expired| expired != id);
         self.stats.revoked += 1;
         self.waiting.remove(&id).unwrap_or_default()
     }
 
-    /// What is noted of a lease has changed. Returns the renewals that waited for that.
+    /// Records an applied lease checkpoint. If it clears the checkpoint, returns the renewals that were
+    /// waiting for that.
     pub fn on_checkpoint(
         &mut self,
         now: Instant,
@@ -210,10 +231,17 @@ impl Lessor {
         self.waiting.remove(&id).unwrap_or_default()
     }
 
-    /// This member leads now, and has applied everything that was committed before. All leases have the time that is
-    /// stored, and `extend` more, since nobody knows when they were renewed last. Returns the renewals that waited.
+    /// Makes the lessor primary. Call it once this member is the leader and has applied all entries of
+    /// earlier terms.
+    ///
+    /// The time of each lease's last renewal is unknown, so every lease gets its stored TTL plus `extend`.
+    /// Returns the renewals that were waiting for the promotion.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the lessor is already primary.
     pub fn promote(&mut self, now: Instant, extend: Duration) -> Vec<CallId> {
-        assert!(!self.primary, "promoted twice");
+        assert!(!self.primary, "the lessor is already primary");
         self.primary = true;
         let mut lefts: Vec<(Duration, LeaseId)> =
             self.leases.iter().map(|(id, timer)| (seconds(timer.left()) + extend, *id)).collect();
@@ -228,8 +256,10 @@ impl Lessor {
         self.waiting_for_primary.drain(..).map(|(_, call)| call).collect()
     }
 
-    /// This member leads no more: nobody here knows when a lease runs out. Returns the renewals that waited; the next
-    /// leader may have given their leases more time.
+    /// Ends the primary role and discards all expiry times.
+    ///
+    /// Returns the renewals that were waiting for a revocation or a cleared checkpoint. They must be retried,
+    /// because the next leader may have extended their leases.
     pub fn demote(&mut self) -> Vec<CallId> {
         self.primary = false;
         self.forget_notes();
@@ -241,18 +271,18 @@ impl Lessor {
         std::mem::take(&mut self.waiting).into_values().flatten().collect()
     }
 
-    /// Whether this member decides when leases run out.
+    /// Returns whether this member decides when leases expire.
     pub fn is_primary(&self) -> bool {
         self.primary
     }
 
-    /// Gives a lease all its time again.
+    /// Resets a lease to its full TTL, or reports why that is not possible now.
     pub fn renew(&mut self, now: Instant, id: LeaseId) -> Renewal {
         if !self.primary {
             return Renewal::Later(Later::Primary);
         }
         let Some(timer) = self.leases.get_mut(&id) else { return Renewal::Gone };
-        let due = timer.due.expect("a primary knows when leases run out");
+        let due = timer.due.expect("a primary has an expiry time for every lease");
         if due <= now {
             return Renewal::Later(Later::Revoked);
         }
@@ -266,17 +296,19 @@ impl Lessor {
         Renewal::Renewed(timer.ttl)
     }
 
-    /// `call` wants to hear when this member leads, or that it does not until `deadline`.
+    /// Registers `call` to be returned by [`Lessor::promote`], or by [`Lessor::poll_overdue`] after
+    /// `deadline`.
     pub fn wait_for_primary(&mut self, call: CallId, deadline: Instant) {
         self.waiting_for_primary.push_back((deadline, call));
     }
 
-    /// `call` wants to hear when the lease is revoked.
+    /// Registers `call` to be returned by [`Lessor::on_revoked`] when lease `id` is revoked.
     pub fn wait_for_revoke(&mut self, id: LeaseId, call: CallId) {
         self.waiting.entry(id).or_default().push(call);
     }
 
-    /// `call` wants to hear when the lease has no note any more.
+    /// Registers `call` to be returned by [`Lessor::on_checkpoint`] when the checkpoint of lease `id` is
+    /// cleared. The first waiting call queues the request to clear it.
     pub fn wait_for_clear(&mut self, id: LeaseId, call: CallId) {
         let waiting = self.waiting.entry(id).or_default();
         waiting.push(call);
@@ -285,13 +317,13 @@ impl Lessor {
         }
     }
 
-    /// The next renewal that waited too long for this member to lead.
+    /// Returns the next renewal whose deadline passed while it waited for the promotion.
     pub fn poll_overdue(&mut self, now: Instant) -> Option<CallId> {
         let (_, call) = self.waiting_for_primary.pop_front_if(|(deadline, _)| *deadline <= now)?;
         Some(call)
     }
 
-    /// Time has passed. Returns when to call again.
+    /// Checks for expired leases if a check is due. Returns the time at which to call again.
     pub fn handle_timeout(&mut self, now: Instant) -> Instant {
         if now >= self.next_check {
             let more = self.check(now);
@@ -300,7 +332,7 @@ impl Lessor {
         self.next_check
     }
 
-    /// Hands out leases that ran out. True if there are leases it had no time to look at.
+    /// Queues expired leases for revocation. Returns true if it stopped at [`EXAMINED_MAX`].
     fn check(&mut self, now: Instant) -> bool {
         for _ in 0..LOOKS_MAX {
             if self.expired.len() >= EXPIRED_MAX {
@@ -310,8 +342,8 @@ impl Lessor {
             if look > now {
                 return false;
             }
-            let timer = self.leases.get(&id).expect("only leases are looked at");
-            let due = timer.due.expect("leases that are looked at have a due time");
+            let timer = self.leases.get(&id).expect("a queued lease must exist");
+            let due = timer.due.expect("a queued lease must have an expiry time");
             if due > now {
                 self.set_look(id, Some(due));
             } else {
@@ -322,7 +354,10 @@ impl Lessor {
         true
     }
 
-    /// The next lease to be revoked; [`Lessor::on_revoke_answered`] makes room for more.
+    /// Returns the next expired lease whose revocation should be proposed.
+    ///
+    /// Returns `None` while [`REVOKES_MAX`] revocations are in flight. The caller must report the outcome of
+    /// each one with [`Lessor::on_revoke_completed`].
     pub fn poll_expired(&mut self) -> Option<LeaseId> {
         if self.revokes == REVOKES_MAX {
             return None;
@@ -332,29 +367,32 @@ impl Lessor {
         Some(id)
     }
 
-    /// Whether [`Lessor::poll_expired`] has something.
+    /// Returns whether [`Lessor::poll_expired`] would return a lease.
     pub fn has_expired(&self) -> bool {
         self.revokes < REVOKES_MAX && !self.expired.is_empty()
     }
 
-    /// A revocation that [`Lessor::poll_expired`] asked for was answered, whatever the answer.
+    /// Reports that a revocation requested by [`Lessor::poll_expired`] has completed. `revoked` is whether it
+    /// succeeded.
     pub fn on_revoke_answered(&mut self, revoked: bool) {
         self.revokes -= 1;
         self.stats.expired += u64::from(revoked);
     }
 
-    /// Whether there is such a lease.
+    /// Returns whether the lease exists.
     pub fn has(&self, id: LeaseId) -> bool {
         self.leases.contains_key(&id)
     }
 
-    /// Seconds a lease was granted.
+    /// Returns the granted TTL in seconds, or `None` if the lease does not exist.
     pub fn ttl(&self, id: LeaseId) -> Option<i64> {
         self.leases.get(&id).map(|timer| timer.ttl)
     }
 
-    /// Seconds a lease has left, truncated towards zero: 0 or less for one that has run out and is not revoked yet. A
-    /// member that does not lead does not know, and tells all of them.
+    /// Returns the remaining TTL in seconds, truncated towards zero, or `None` if the lease does not exist.
+    ///
+    /// The result is zero or negative for a lease that has expired but has not been revoked yet. A lessor
+    /// that is not primary does not know the expiry time and returns the full TTL.
     pub fn seconds_left(&self, now: Instant, id: LeaseId) -> Option<i64> {
         let timer = self.leases.get(&id)?;
         Some(match timer.due {
@@ -366,13 +404,13 @@ impl Lessor {
         })
     }
 
-    /// A lease's times, if there is such a lease.
+    /// Returns the granted and remaining TTL, or `None` if the lease does not exist.
     pub fn times(&self, now: Instant, id: LeaseId) -> Option<LeaseTimes> {
         let (granted, left) = self.ttl(id).zip(self.seconds_left(now, id))?;
         Some(LeaseTimes { granted, left })
     }
 
-    /// All leases, those first that run out first.
+    /// Returns the IDs of all leases, ordered by expiry time and then by ID.
     pub fn by_due(&self) -> Vec<LeaseId> {
         let mut all: Vec<(Option<Instant>, LeaseId)> =
             self.leases.iter().map(|(id, timer)| (timer.due, *id)).collect();
@@ -380,23 +418,23 @@ impl Lessor {
         all.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// What happened so far.
+    /// Returns the counters.
     pub fn stats(&self) -> &Stats {
         &self.stats
     }
 
-    /// Times to live granted since the last call.
+    /// Removes and returns the TTLs, in seconds, that were granted since the last call.
     pub fn take_ttls(&mut self) -> VecDeque<i64> {
         std::mem::take(&mut self.stats.ttls)
     }
 
     fn set_due(&mut self, id: LeaseId, due: Option<Instant>) {
-        self.leases.get_mut(&id).expect("a lease that exists").due = due;
+        self.leases.get_mut(&id).expect("the lease must exist").due = due;
         self.set_look(id, due);
     }
 
     fn set_look(&mut self, id: LeaseId, look: Option<Instant>) {
-        let timer = self.leases.get_mut(&id).expect("a lease that exists");
+        let timer = self.leases.get_mut(&id).expect("the lease must exist");
         if let Some(old) = std::mem::replace(&mut timer.look, look) {
             self.looks.remove(&(old, id));
         }
@@ -406,8 +444,10 @@ impl Lessor {
     }
 }
 
-/// Delays leases, ascending by the time they have left, so that not too many run out in any second: clients that renewed
-/// at different times would otherwise lose what kept them apart (etcd's `Promote`).
+/// Extends leases so that only about [`SPREAD_PER_SECOND`] expire in any second, as etcd's `Promote` does.
+///
+/// Promotion restarts all TTLs at the same instant, so leases that were renewed at different times would
+/// otherwise expire together. `ttls` must be sorted in ascending order.
 fn spread(lefts: &mut [(Duration, LeaseId)]) {
     const WINDOW: Duration = Duration::from_secs(1);
     let (mut base, mut next, mut count) = (lefts[0].0, lefts[0].0 + WINDOW, 0);
@@ -420,20 +460,20 @@ fn spread(lefts: &mut [(Duration, LeaseId)]) {
         if count <= SPREAD_PER_SECOND {
             continue;
         }
-        // The window begins at `base`: the lease goes into the second that its number asks for.
+        // The window starts at `base`. Move the lease to the second that corresponds to its position in it.
         let delay = (WINDOW * (count / SPREAD_PER_SECOND)).saturating_sub(*left - base);
         *left += delay;
         next = base + delay;
     }
 }
 
-/// Seconds of a lease as a time; less than none is none.
+/// Converts a TTL in seconds to a duration. A negative TTL becomes zero.
 fn seconds(ttl: i64) -> Duration {
     let time = Duration::from_secs(u64::try_from(ttl).unwrap_or(0));
     if seeded::is(Bug::ExpireEarly) { time / 2 } else { time }
 }
 
-/// A time in whole seconds, and not less.
+/// Converts a duration to seconds, rounding up.
 fn seconds_up(time: Duration) -> i64 {
     time.as_secs() as i64 + i64::from(time.subsec_nanos() > 0)
 }

@@ -1,4 +1,4 @@
-//! The lessor on a clock that the test moves.
+//! Tests of the lessor with a simulated clock.
 
 use super::*;
 
@@ -6,14 +6,14 @@ const RETRY: Duration = Duration::from_secs(7);
 const EXTEND: Duration = Duration::from_secs(1);
 const NOTES: Duration = Duration::from_secs(100);
 
-/// A lessor and its clock, in milliseconds since its start.
+/// A lessor and its start time. The tests give times in milliseconds since the start.
 struct World {
     lessor: Lessor,
     start: Instant,
 }
 
 impl World {
-    /// Leads from the start.
+    /// Creates a lessor without leases that is primary from the start.
     fn primary() -> World {
         let mut world = World::with(&[]);
         world.lessor.promote(world.start, EXTEND);
@@ -21,7 +21,7 @@ impl World {
     }
 
     fn with(leases: &[(i64, Lease)]) -> World {
-        #[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
+        #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
         let start = Instant::now();
         let leases = leases.iter().map(|&(id, lease)| (LeaseId(id), lease));
         World { lessor: Lessor::new(leases, start, RETRY, Some(NOTES)), start }
@@ -39,7 +39,8 @@ impl World {
         self.lessor.renew(self.at(ms), LeaseId(id))
     }
 
-    /// What is noted at `ms`, as if it was applied at once; and how many renewals that releases.
+    /// Polls and immediately applies the checkpoints that are due at `ms`. Returns them as (lease ID,
+    /// remaining TTL), together with the number of renewals that they unblocked.
     fn note(&mut self, ms: u64) -> (Vec<(i64, i64)>, usize) {
         let notes = self.lessor.poll_notes(self.at(ms));
         let now = self.at(ms);
@@ -48,7 +49,8 @@ impl World {
         (notes.iter().map(|note| (note.id.0, note.remaining)).collect(), released)
     }
 
-    /// Leases handed out up to and at `ms`, with the time of each; each is revoked at once.
+    /// Runs all checks up to and including `ms` and revokes expired leases immediately. Returns the time and
+    /// ID of each revocation.
     fn expire_until(&mut self, ms: u64) -> Vec<(u64, i64)> {
         let mut handed_out = Vec::new();
         loop {
@@ -71,7 +73,7 @@ fn lease(ttl: i64, remaining: i64) -> Lease {
 }
 
 #[test]
-fn leases_run_out_at_the_first_check_after_their_time() {
+fn leases_expire_at_the_first_check_after_their_ttl() {
     let mut world = World::primary();
     world.grant(0, 1, 2);
     world.grant(100, 2, 2);
@@ -86,7 +88,7 @@ fn leases_run_out_at_the_first_check_after_their_time() {
 }
 
 #[test]
-fn a_lease_that_has_run_out_is_not_renewed() {
+fn expired_lease_cannot_be_renewed() {
     let mut world = World::primary();
     world.grant(0, 1, 2);
     assert_eq!(world.renew(1999, 2), Renewal::Gone);
@@ -97,12 +99,12 @@ fn a_lease_that_has_run_out_is_not_renewed() {
 }
 
 #[test]
-fn a_lease_that_is_granted_again_has_all_its_time() {
+fn regranted_lease_is_not_revoked_for_its_expired_predecessor() {
     let mut world = World::primary();
     world.grant(0, 1, 1);
     world.lessor.handle_timeout(world.at(1000));
     assert!(world.lessor.has_expired());
-    // Its client is faster.
+    // The client revokes the lease and grants the ID again before the lessor's revocation is proposed.
     world.lessor.on_revoked(LeaseId(1));
     world.grant(1000, 1, 5);
     assert_eq!(world.lessor.poll_expired(), None);
@@ -110,7 +112,7 @@ fn a_lease_that_is_granted_again_has_all_its_time() {
 }
 
 #[test]
-fn time_left_is_whole_seconds() {
+fn remaining_ttl_is_truncated_to_whole_seconds() {
     let mut world = World::primary();
     world.grant(0, 1, 5);
     for (ms, left) in [(0, 5), (1, 4), (4001, 0), (5000, 0), (5999, 0), (6000, -1)] {
@@ -121,7 +123,7 @@ fn time_left_is_whole_seconds() {
 }
 
 #[test]
-fn a_check_hands_out_so_many_and_so_many_are_under_way() {
+fn queued_and_in_flight_revocations_are_limited() {
     let mut world = World::primary();
     (0..1200).for_each(|id| world.grant(0, 1 + id, 1));
     let now = world.at(1000);
@@ -133,22 +135,26 @@ fn a_check_hands_out_so_many_and_so_many_are_under_way() {
     assert!(world.lessor.has_expired());
     let rest = world.expire_until(5000);
     let at = |ms| rest.iter().filter(|(when, _)| *when == ms).count();
-    assert_eq!((at(1500), at(2000), at(2500)), (500, 500, 184), "16 more of the first 500 were waiting");
+    assert_eq!(
+        (at(1500), at(2000), at(2500)),
+        (500, 500, 184),
+        "16 of the 1,200 leases were revoked earlier"
+    );
 }
 
 #[test]
-fn many_looks_are_taken_in_turns() {
+fn large_check_is_split_into_several_runs() {
     let mut world = World::primary();
     let many = 3 * LOOKS_MAX as i64;
     (1..=many).for_each(|id| world.grant(0, id, 60));
     (1..=many).for_each(|id| assert_eq!(world.renew(30_000, id), Renewal::Renewed(60)));
     assert_eq!(world.expire_until(60_000 + 20), []);
     let next = world.lessor.looks.first().unwrap().0;
-    assert_eq!(next, world.at(90_000), "all were looked at in three turns");
+    assert_eq!(next, world.at(90_000), "three runs should have examined every lease");
 }
 
 #[test]
-fn what_is_not_revoked_is_handed_out_again() {
+fn failed_revocation_is_retried() {
     let mut world = World::primary();
     world.grant(0, 1, 1);
     let now = world.at(1000);
@@ -160,7 +166,7 @@ fn what_is_not_revoked_is_handed_out_again() {
 }
 
 #[test]
-fn a_client_may_revoke_what_was_handed_out() {
+fn client_revocation_removes_a_lease_from_the_expired_queue() {
     let mut world = World::primary();
     world.grant(0, 1, 1);
     let now = world.at(1000);
@@ -171,11 +177,15 @@ fn a_client_may_revoke_what_was_handed_out() {
 }
 
 #[test]
-fn a_new_leader_gives_all_leases_their_time_and_some_more() {
+fn new_leader_restarts_and_extends_all_ttls() {
     let mut world = World::with(&[(1, lease(10, 0)), (2, lease(600, 4))]);
     world.grant(500, 3, 5);
     assert_eq!(world.renew(600, 1), Renewal::Later(Later::Primary));
-    assert_eq!(world.lessor.seconds_left(world.at(600), LeaseId(2)), Some(600), "only a leader knows");
+    assert_eq!(
+        world.lessor.seconds_left(world.at(600), LeaseId(2)),
+        Some(600),
+        "a non-primary reports the full TTL"
+    );
     world.lessor.wait_for_primary(CallId(8), world.at(1600));
     world.lessor.wait_for_primary(CallId(9), world.at(1700));
     assert_eq!(world.lessor.poll_overdue(world.at(1650)), Some(CallId(8)));
@@ -193,7 +203,7 @@ fn a_new_leader_gives_all_leases_their_time_and_some_more() {
 }
 
 #[test]
-fn a_new_leader_spreads_leases_that_would_run_out_together() {
+fn new_leader_spreads_out_leases_that_would_expire_together() {
     let stored: Vec<_> = (1..=3000).map(|id| (id, lease(10, 0))).collect();
     let mut world = World::with(&stored);
     let start = world.start;
@@ -207,7 +217,7 @@ fn a_new_leader_spreads_leases_that_would_run_out_together() {
 }
 
 #[test]
-fn an_id_that_is_granted_again_starts_anew() {
+fn regranted_lease_does_not_inherit_the_old_expiry_time() {
     let mut world = World::primary();
     world.grant(0, 1, 2);
     world.lessor.on_revoked(LeaseId(1));
@@ -217,43 +227,44 @@ fn an_id_that_is_granted_again_starts_anew() {
 }
 
 #[test]
-fn the_time_left_of_long_leases_is_noted_until_they_are_renewed() {
+fn long_leases_are_checkpointed_and_renewal_clears_the_checkpoint() {
     let mut world = World::primary();
     world.grant(0, 1, 60);
     world.grant(0, 2, 250);
     assert_eq!(world.note(99_999), (vec![], 0));
-    assert_eq!(world.note(100_001), (vec![(2, 150)], 0), "not one that has less than the interval");
+    assert_eq!(world.note(100_001), (vec![(2, 150)], 0), "a lease shorter than the interval is skipped");
     assert_eq!(world.renew(150_000, 2), Renewal::Later(Later::Cleared));
     world.lessor.wait_for_clear(LeaseId(2), CallId(5));
     world.lessor.wait_for_clear(LeaseId(2), CallId(6));
     assert!(world.lessor.has_notes());
     assert_eq!(world.note(150_000), (vec![(2, 0)], 2));
     assert_eq!(world.renew(150_000, 2), Renewal::Renewed(250));
-    assert_eq!(world.note(200_001), (vec![(2, 200)], 0), "its place stays where it was");
+    assert_eq!(world.note(200_001), (vec![(2, 200)], 0), "a renewal does not move the schedule");
     assert_eq!(world.note(300_001), (vec![(2, 100)], 0));
-    assert_eq!(world.note(900_000), (vec![], 0), "the last one before its end");
+    assert_eq!(world.note(900_000), (vec![], 0), "no checkpoint follows the last interval");
 }
 
 #[test]
-fn a_renewal_waits_for_a_note_that_is_under_way() {
+fn renewal_waits_for_an_in_flight_checkpoint() {
     let mut world = World::primary();
     world.grant(0, 1, 600);
     let noted = world.lessor.poll_notes(world.at(100_000));
     assert_eq!(noted, [LeaseCheckpoint { id: LeaseId(1), remaining: 500 }]);
-    // Renewed now and noted then, its next leader would end it a hundred seconds early.
+    // If the lease were renewed now and the checkpoint applied afterwards, the next leader would expire it
+    // 100 seconds early.
     assert_eq!(world.renew(100_000, 1), Renewal::Later(Later::Cleared));
     world.lessor.wait_for_clear(LeaseId(1), CallId(5));
     assert_eq!(world.lessor.poll_notes(world.at(100_000)), [], "one batch at a time");
-    // Refused: whether it comes to the log is unknown, so its end is noted all the same.
+    // The proposal failed, but it may still reach the log, so the checkpoint must be cleared anyway.
     world.lessor.on_notes_answered(false);
-    assert!(!world.lessor.has_notes(), "a leader that is refused does not ask for turn after turn");
+    assert!(!world.lessor.has_notes(), "a failed batch must not trigger an immediate retry");
     assert_eq!(world.renew(100_000, 1), Renewal::Later(Later::Cleared));
     assert_eq!(world.note(100_000), (vec![(1, 0)], 1));
     assert_eq!(world.renew(100_000, 1), Renewal::Renewed(600));
 }
 
 #[test]
-fn whoever_waits_hears_that_this_member_leads_no_more() {
+fn demotion_releases_waiting_renewals() {
     let mut world = World::with(&[(1, lease(600, 4))]);
     let start = world.start;
     world.lessor.promote(start, EXTEND);

@@ -1,22 +1,27 @@
-//! Buffers for the next chunks. Fresh memory faults on first touch, in a virtual machine for up to 10 us a page: so those of
-//! chunks that leave are used again, and new ones are touched by a background thread first.
+//! A pool of buffers for new history chunks.
+//!
+//! The first access to newly allocated memory causes a page fault, which takes up to 10 us per page in a
+//! virtual machine. To keep that cost off the replica thread, the buffers of evicted chunks are reused, and
+//! new buffers are prefaulted on a background thread.
 
 use bytes::Bytes;
 
 use crate::pager;
 
-/// Buffers that are ready.
+/// Chunk-sized buffers whose memory is already mapped.
 #[derive(Debug)]
 pub struct Spare {
     chunk_bytes: usize,
     ready: Vec<Vec<u8>>,
-    /// How many were taken so far: a store that is hardly written to needs none ahead.
+    /// Number of buffers taken so far. Prefaulting starts at `READY_MAX`, so a store with few writes
+    /// allocates nothing ahead.
     taken: usize,
-    /// Some are with the background thread.
+    /// Whether a [`PrefaultJob`] is in progress.
     is_expecting: bool,
 }
 
-/// New buffers, on their way to a background thread and back to [`Spare::on_touched`].
+/// New buffers to be prefaulted on a background thread and then returned through
+/// [`BufferPool::on_prefaulted`].
 #[derive(Debug)]
 pub struct Fresh(Vec<Vec<u8>>);
 
@@ -25,13 +30,16 @@ impl Spare {
         Spare { chunk_bytes, ready: Vec::new(), taken: 0, is_expecting: false }
     }
 
-    /// One with anything in it, or an empty one.
+    /// Returns a pooled buffer with arbitrary contents, or an unallocated one if the pool is empty.
     pub(super) fn take(&mut self) -> Vec<u8> {
         self.taken += 1;
         self.ready.pop().unwrap_or_default()
     }
 
-    /// The bytes of a chunk are not needed any more: they are kept, or the system gets them.
+    /// Takes the buffer of a chunk that has left memory.
+    ///
+    /// The buffer is pooled if it has the standard size, is not shared, and the pool has space. Otherwise it
+    /// is released to the operating system.
     pub(super) fn recycle(&mut self, bytes: Bytes) {
         if bytes.len() == self.chunk_bytes && self.ready.len() < READY_MAX && bytes.is_unique() {
             self.ready.push(Vec::from(bytes));
@@ -40,17 +48,18 @@ impl Spare {
         }
     }
 
-    /// Work for a background thread, if few are ready. A driver need not ask.
+    /// Returns a job for a background thread if the pool is running low. Calling this is optional.
     pub fn poll_fresh(&mut self) -> Option<Fresh> {
         if self.is_expecting || self.ready.len() >= READY_MIN || self.taken < READY_MAX {
             return None;
         }
         self.is_expecting = true;
-        // Allocated here, where they are freed: every thread's arena would keep some.
+        // Allocate on this thread, which also frees the buffers. Otherwise the allocator arena of every
+        // background thread would retain some memory.
         Some(Fresh((0..READY_MIN).map(|_| Vec::with_capacity(self.chunk_bytes)).collect()))
     }
 
-    /// It is done.
+    /// Adds the buffers of a completed job to the pool.
     pub fn on_touched(&mut self, fresh: Fresh) {
         self.is_expecting = false;
         self.ready.extend(fresh.0);
@@ -58,14 +67,16 @@ impl Spare {
 }
 
 impl Fresh {
-    /// Faults their memory in; may take milliseconds.
+    /// Writes to every page of the buffers so that the kernel maps them. This can take milliseconds.
     pub fn touch(mut self) -> Fresh {
         self.0.iter_mut().for_each(|buffer| buffer.resize(buffer.capacity(), 0));
         self
     }
 }
 
+/// The pool is refilled, by this many buffers, when it holds fewer than this many.
 const READY_MIN: usize = 2;
+/// Number of pooled buffers at which recycled ones are released instead.
 const READY_MAX: usize = 16;
 
 #[cfg(test)]
@@ -73,13 +84,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_ones_are_made_only_for_a_history_that_grows() {
+    fn buffers_are_prefaulted_only_while_the_history_grows() {
         let mut spare = Spare::new(4096);
         for _ in 0..READY_MAX {
             assert!(spare.poll_fresh().is_none() && spare.take().is_empty());
         }
         let fresh = spare.poll_fresh().unwrap();
-        assert!(spare.poll_fresh().is_none(), "they are under way");
+        assert!(spare.poll_fresh().is_none(), "a job is already in progress");
         spare.on_touched(fresh.touch());
         for _ in 0..100 {
             let buffer = spare.take();

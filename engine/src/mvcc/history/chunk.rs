@@ -1,4 +1,7 @@
-//! A chunk: the unit the history is written, found and evicted by.
+//! The on-disk format of a chunk, which is the unit in which the history is written, indexed and evicted.
+//!
+//! A chunk occupies a contiguous *region* of a segment file. It consists of a header, the records, and a
+//! *record table* that maps each sequence number and revision to an offset:
 //!
 //! ```text
 //!  offset        size
@@ -9,29 +12,31 @@
 //!      12          4  CRC-32 of bytes 0..12 and 16..32
 //!      16          8  sequence number of the first record
 //!      24          8  main revision of the first record
-//!      32          -  records, each at a multiple of 8; a zero length word means: go on at the next block of 4096
+//!      32          -  records, each at a multiple of 8; a length of 0 skips to the next 4 KiB block
 //!       -          -  zeroes
-//!  region-16-12n 12n  table: one row a record {seq - first 4, main - first 4, offset 4}, ascending
+//!  region-16-12n 12n  table: one row per record {seq - first 4, main - first 4, offset 4}, ascending
 //!  region-16       4  records (n)
 //!  region-12       4  CRC-32 of the table
 //!  region-8        8  last sequence number
 //! ```
-//! Little endian. A chunk is written once, from front to back: a checkpoint may write the part it has, padded to a
-//! block, and later writes start at the next block. The table is written when the chunk is full; until then it is in
-//! memory only, and opening reads the records of the one unfinished chunk again.
+//! All integers are little-endian. Each byte of a chunk is written once, from front to back. A checkpoint may
+//! write the part that is filled so far, padded to a block boundary, and later records then start at the next
+//! block. The table is written only when the chunk is finished. Until then it exists only in memory, and a
+//! restart rebuilds it by parsing the records of the active chunk.
 //!
-//! A chunk made by reclaim ([`Packed`]) has the same form. It stands for the chunks it replaces: its first sequence
-//! number and revision are theirs, whether or not that record is still among its own.
+//! Reclaim and snapshot import produce chunks in the same format ([`PackedChunk`]). A rewritten chunk covers
+//! the whole range of the chunks that it replaces. Its header keeps their first sequence number and revision
+//! even if that record has been dropped.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::disk::BLOCK_SIZE;
-use crate::mvcc::history::record::{self, NewRecord, Record};
+use crate::mvcc::history::record::{self, Damage, NewRecord, Record};
 use crate::types::{Revision, Seq};
 
-/// Bytes of an ordinary chunk; one record too large for it gets a region of its own.
+/// Default size of a chunk, in bytes. A record that does not fit starts a larger chunk.
 pub const REGION: usize = 256 * 1024;
 
 const HEADER: usize = 32;
@@ -41,16 +46,55 @@ const MAGIC: [u8; 4] = *b"KTKC";
 const FORMAT: u16 = 1;
 const _: () = assert!(REGION.is_multiple_of(BLOCK_SIZE) && HEADER.is_multiple_of(record::ALIGN));
 
-/// Where one record is.
+/// The reason why the active chunk of a checkpoint cannot be reopened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ChunkError {
+    /// The data is too short for a header, or does not start with the magic number.
+    #[error("the data is not a history chunk")]
+    NotAChunk,
+    /// The header names a format that this version cannot read.
+    #[error("it has history format {0}, but this version reads format {FORMAT}. Start a newer kontiki")]
+    UnknownFormat(u16),
+    /// The header's checksum does not match.
+    #[error("checksum mismatch in the chunk header")]
+    HeaderChecksum,
+    /// The data ends before all expected records were read.
+    #[error("the record at byte {offset} of the chunk is missing")]
+    MissingRecord {
+        /// Byte offset in the chunk at which the record should start.
+        offset: usize,
+    },
+    /// A record failed validation.
+    #[error("the record at byte {offset} of the chunk is corrupt: {reason}")]
+    InvalidRecord {
+        /// Byte offset of the record in the chunk.
+        offset: usize,
+        /// The check that failed.
+        reason: Damage,
+    },
+    /// A valid record has an unexpected sequence number or revision.
+    #[error("record {seq} of revision {revision} is out of sequence at byte {offset} of the chunk")]
+    OutOfSequence {
+        /// Byte offset of the record in the chunk.
+        offset: usize,
+        /// The sequence number in the record.
+        seq: Seq,
+        /// The revision in the record.
+        revision: Revision,
+    },
+}
+
+/// One row of a [`RecordTable`]. The sequence number and revision are stored relative to the first ones of
+/// the chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Row {
     seq: u32,
     main: u32,
-    /// Offset of the record in its chunk.
+    /// Byte offset of the record in its chunk.
     pub offset: u32,
 }
 
-/// Rows of a chunk, ascending.
+/// The index of one chunk: the sequence number, revision and offset of each record, in ascending order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
     first_seq: Seq,
@@ -63,69 +107,73 @@ impl Table {
         Table { first_seq, first_main, rows: Vec::new() }
     }
 
-    /// First sequence number.
+    /// Returns the first sequence number that the chunk covers. That record itself may have been reclaimed.
     pub fn first_seq(&self) -> Seq {
         self.first_seq
     }
 
-    /// Main revision of the first record.
+    /// Returns the revision that belongs to [`RecordTable::first_seq`].
     pub fn first_main(&self) -> Revision {
         self.first_main
     }
 
-    /// How many records there are.
+    /// Returns the number of records in the chunk.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the chunk has no records.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// Offset and length of what holds `seq`, padding included, where the records end at `end`.
+    /// Returns the offset and padded length of record `seq`, or `None` if the chunk does not contain it.
+    ///
+    /// `end` is the offset at which the record area ends, which bounds the last record.
     pub fn extent(&self, seq: Seq, end: usize) -> Option<(usize, usize)> {
         let row = self.find(seq)?;
         let next = self.rows.partition_point(|other| other.offset <= row.offset);
         let until = self.rows.get(next).map_or(end, |other| other.offset as usize);
-        // Nothing at all if the row points behind the end: that is no record, and the reader will say so.
+        // A corrupt row may point past `end`. The length is then 0, and parsing the record reports the
+        // corruption.
         Some((row.offset as usize, until.saturating_sub(row.offset as usize)))
     }
 
-    /// Last sequence number.
+    /// Returns the sequence number of the last record, or [`RecordTable::first_seq`] if the table is empty.
     pub fn last_seq(&self) -> Seq {
         Seq(self.first_seq.0 + u64::from(self.rows.last().map_or(0, |row| row.seq)))
     }
 
-    /// Row of `seq`, if the record is still here.
+    /// Returns the row of record `seq`, or `None` if the chunk does not contain it.
     pub fn find(&self, seq: Seq) -> Option<&Row> {
         let delta = u32::try_from(seq.0.checked_sub(self.first_seq.0)?).ok()?;
-        // Without reclaimed records the row stands at its own number.
+        // Unless reclaim has left gaps in the chunk, the row's position equals its relative sequence number.
         match self.rows.get(delta as usize) {
             Some(row) if row.seq == delta => Some(row),
             _ => self.rows.binary_search_by_key(&delta, |row| row.seq).ok().map(|at| &self.rows[at]),
         }
     }
 
-    /// Rows of `seq` and what follows it.
+    /// Returns the rows of all records with a sequence number of at least `seq`.
     pub fn rows_from(&self, seq: Seq) -> &[Row] {
         &self.rows[self.position(seq)..]
     }
 
-    /// Position of the first row at or behind `seq`.
+    /// Returns the position of the first row with a sequence number of at least `seq`.
     pub fn position(&self, seq: Seq) -> usize {
         let delta = seq.0.saturating_sub(self.first_seq.0);
         self.rows.partition_point(|row| u64::from(row.seq) < delta)
     }
 
-    /// Number, revision and offset of the record in the row at `position`.
+    /// Returns the sequence number, revision and offset in the row at `position`, or `None` past the last
+    /// row.
     pub fn row(&self, position: usize) -> Option<(Seq, Revision, usize)> {
         let row = self.rows.get(position)?;
         let seq = Seq(self.first_seq.0 + u64::from(row.seq));
         Some((seq, Revision(self.first_main.0 + i64::from(row.main)), row.offset as usize))
     }
 
-    /// Last record at or below `revision`; `None` if all are above.
+    /// Returns the last record with a revision of at most `revision`, or `None` if all records are newer.
     pub fn last_at(&self, revision: Revision) -> Option<Seq> {
         let delta = revision.0.checked_sub(self.first_main.0).filter(|d| *d >= 0)?;
         let after = self.rows.partition_point(|row| i64::from(row.main) <= delta);
@@ -133,8 +181,10 @@ impl Table {
     }
 
     fn push(&mut self, seq: Seq, main: Revision, offset: usize) {
-        let narrow =
-            |n: u64, what: &str| u32::try_from(n).unwrap_or_else(|_| panic!("{what} {n} leaves the chunk"));
+        let narrow = |n: u64, what: &str| {
+            u32::try_from(n)
+                .unwrap_or_else(|_| panic!("{what} {n} does not fit in a row of the record table"))
+        };
         self.rows.push(Row {
             seq: narrow(seq.0 - self.first_seq.0, "sequence number"),
             main: narrow((main.0 - self.first_main.0) as u64, "revision"),
@@ -159,12 +209,15 @@ impl Table {
         out.extend_from_slice(&self.last_seq().0.to_le_bytes());
     }
 
-    /// Length of the tail of a chunk that holds a table of `records` rows.
+    /// Returns the encoded size of a table of `records` rows, including the trailer, in bytes.
     pub fn tail_len(records: u32) -> usize {
         records as usize * ROW + TRAILER
     }
 
-    /// Reads the table from the tail of a chunk, `tail_len` bytes long.
+    /// Parses a table from the last [`RecordTable::tail_len`] bytes of a chunk.
+    ///
+    /// Returns `None` if the length, the checksum, the order of the rows or the last sequence number is
+    /// wrong.
     pub fn parse(tail: &[u8], first_seq: Seq, first_main: Revision) -> Option<Table> {
         let (body, trailer) = tail.split_at_checked(tail.len().checked_sub(TRAILER)?)?;
         let count = u32::from_le_bytes(trailer[..4].try_into().ok()?);
@@ -186,18 +239,20 @@ impl Table {
     }
 }
 
-/// The chunk being written, in memory as it will stand on disk.
+/// The chunk that new records are appended to. Its buffer has the same layout as the chunk will have on disk.
 #[derive(Debug)]
 pub struct Active {
     bytes: Vec<u8>,
     table: Table,
     region: usize,
-    /// The last record's CRC is not filled in yet.
+    /// Whether the last record still lacks its checksum.
     open: bool,
 }
 
 impl Active {
-    /// An empty chunk of `ordinary` bytes, or more if a first record of `first_len` bytes needs them, in a recycled buffer.
+    /// Creates an empty chunk that reuses the buffer `bytes`.
+    ///
+    /// The chunk's size is `default_size` bytes, or more if the first record, of `first_len` bytes, needs it.
     pub fn new(
         mut bytes: Vec<u8>,
         first_seq: Seq,
@@ -213,21 +268,29 @@ impl Active {
         Active { bytes, table: Table::new(first_seq, first_main), region, open: false }
     }
 
-    /// Reads an unfinished chunk back: `bytes` are the first blocks of its region, as a checkpoint left them, and
-    /// `records` of them are known durable.
-    pub fn reopen(bytes: Vec<u8>, records: u32) -> Result<Active, String> {
+    /// Rebuilds the active chunk of a checkpoint.
+    ///
+    /// `bytes` is the start of the chunk's region as the checkpoint wrote it, and `records` is the number of
+    /// records that the checkpoint says it contains.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`ChunkError`] if the header is invalid, or if one of the records is missing, corrupt or out
+    /// of sequence.
+    pub fn reopen(bytes: Vec<u8>, records: u32) -> Result<Active, ChunkError> {
         let (region, first_seq, first_main) = parse_header(&bytes)?;
         let mut active = Active { bytes, table: Table::new(first_seq, first_main), region, open: false };
         let mut at = HEADER;
         while active.table.rows.len() < records as usize {
             at = skip_padding(&active.bytes, at);
-            let rest = active.bytes.get(at..).ok_or_else(|| format!("record missing at {at}"))?;
-            let record = Record::parse(rest).map_err(|damage| format!("record at {at}: {damage:?}"))?;
+            let rest = active.bytes.get(at..).ok_or(ChunkError::MissingRecord { offset: at })?;
+            let record =
+                Record::parse(rest).map_err(|reason| ChunkError::InvalidRecord { offset: at, reason })?;
             let (seq, main, len) = (record.seq(), record.main(), record.padded_len());
             let numbered = first_seq.0.checked_add(active.table.rows.len() as u64) == Some(seq.0);
             let span = main.0.checked_sub(first_main.0).map(u32::try_from);
             if !numbered || !matches!(span, Some(Ok(_))) {
-                return Err(format!("record at {at} is number {seq} of revision {main}"));
+                return Err(ChunkError::OutOfSequence { offset: at, seq, revision: main });
             }
             active.table.push(seq, main, at);
             at += len;
@@ -235,33 +298,37 @@ impl Active {
         Ok(active)
     }
 
-    /// Bytes of the region, the size it takes in the file.
+    /// Returns the size that the chunk takes in its segment file, in bytes.
     pub fn region(&self) -> usize {
         self.region
     }
 
-    /// Bytes filled so far.
+    /// Returns the number of bytes used so far by the header, the records and padding.
     pub fn filled(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Where its records are.
+    /// Returns the table of the records appended so far.
     pub fn table(&self) -> &Table {
         &self.table
     }
 
-    /// Records so far.
+    /// Returns the number of records appended so far.
     pub fn records(&self) -> u32 {
         self.table.len() as u32
     }
 
-    /// Whether a record of `len` bytes still fits, with its row.
+    /// Returns whether a record of `len` bytes at revision `main` still fits, together with its table row.
     pub fn fits(&self, len: usize, main: Revision) -> bool {
         let filled = self.bytes.len() + len.next_multiple_of(record::ALIGN) + self.table.encoded_len() + ROW;
         filled <= self.region && main.0 - self.table.first_main.0 <= i64::from(u32::MAX)
     }
 
-    /// Appends a record that fits.
+    /// Appends a record. It has no checksum until [`ActiveChunk::seal_record`] or the next append.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the record does not fit; see [`ActiveChunk::fits`].
     pub fn append(&mut self, seq: Seq, jump: Option<Seq>, new: &NewRecord<'_>) {
         self.seal_record(false);
         self.table.push(seq, new.main, self.bytes.len());
@@ -273,47 +340,69 @@ impl Active {
         );
     }
 
-    /// Finishes the newest record; `last` if it closes its transaction.
+    /// Writes the checksum of the newest record, if it has none yet. `last` marks the record as the end of
+    /// its transaction.
     pub fn seal_record(&mut self, last: bool) {
         if std::mem::take(&mut self.open) {
-            let row = self.table.rows.last().expect("an open record has a row");
+            let row = self.table.rows.last().expect("an unsealed record has a row");
             record::seal(&mut self.bytes[row.offset as usize..], last);
         }
     }
 
-    /// Pads to a block, so that what is there can be written for good, and returns the bytes from `from` on.
+    /// Pads the chunk with zeroes to a block boundary and returns the bytes from offset `from` on.
+    ///
+    /// A checkpoint writes these bytes. The padding ensures that their blocks never have to be written again.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the last record is not sealed.
     pub fn pad(&mut self, from: usize) -> &[u8] {
-        assert!(!self.open, "a checkpoint inside a transaction");
-        // The table must still fit behind the padding; if it does not, the chunk is full anyway.
+        assert!(!self.open, "cannot pad a chunk whose last record is not sealed");
+        // The caller has checked `is_nearly_full`, so the table still fits after the padding.
         let padded = self.bytes.len().next_multiple_of(BLOCK_SIZE).min(self.region);
         self.bytes.resize(padded, 0);
         &self.bytes[from..]
     }
 
-    /// Whether padding now would leave no room for the table: the caller finishes the chunk instead.
+    /// Returns whether padding would leave less than one block free besides the table. A checkpoint then
+    /// finishes the chunk instead of padding it.
     pub fn is_nearly_full(&self) -> bool {
         self.bytes.len().next_multiple_of(BLOCK_SIZE) + self.table.encoded_len() + BLOCK_SIZE > self.region
     }
 
-    /// The whole region with its table, and the table itself.
+    /// Appends the table, and returns the bytes of the whole region together with the table.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the last record is not sealed.
     pub fn finish(mut self) -> (Vec<u8>, Table) {
-        assert!(!self.open, "a chunk finished inside a record");
+        assert!(!self.open, "cannot finish a chunk whose last record is not sealed");
         self.bytes.resize(self.region - self.table.encoded_len(), 0);
         self.table.encode(&mut self.bytes);
-        assert_eq!(self.bytes.len(), self.region, "table of the chunk at {}", self.table.first_seq);
-        // It stays in memory for as long as the chunk is on the disk.
+        assert_eq!(
+            self.bytes.len(),
+            self.region,
+            "the table of chunk {} must end its region",
+            self.table.first_seq
+        );
+        // The table stays in memory for as long as the chunk exists, so release its excess capacity.
         self.table.rows.shrink_to_fit();
         (self.bytes, self.table)
     }
 
-    /// Header and records so far.
+    /// Returns the header and the records appended so far.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// What is behind so many bytes and rows. Not inside a transaction.
+    /// Returns a copy of everything that was appended after the first `bytes` bytes and the first `rows`
+    /// rows.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the last record is not sealed.
     pub fn growth(&self, bytes: usize, rows: usize) -> Growth {
-        assert!(!self.open, "an open record grows on");
+        assert!(!self.open, "cannot copy from a chunk whose last record is not sealed");
         Growth {
             first_seq: self.table.first_seq,
             first_main: self.table.first_main,
@@ -324,26 +413,31 @@ impl Active {
         }
     }
 
-    /// The record in `row`.
+    /// Returns the record that `row` points to. The row must come from this chunk's table.
     pub fn record(&self, row: &Row) -> Record<'_> {
         Record::trusted(&self.bytes[row.offset as usize..])
     }
 }
 
-/// What was appended to an unfinished chunk since somebody looked.
+/// Bytes and table rows that were appended to the active chunk. Frontend threads use them to update their
+/// copy of it.
 #[derive(Clone, Debug)]
 pub struct Growth {
     first_seq: Seq,
     first_main: Revision,
     region: usize,
-    /// Where it begins in the chunk.
+    /// Offset of `bytes` in the chunk.
     at: usize,
     bytes: Bytes,
     rows: Arc<[Row]>,
 }
 
 impl Growth {
-    /// Adds it to a copy of the chunk; to none, if it is all of it.
+    /// Appends the new data to `copy` and returns it. Pass `None` for the first append of a chunk.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `copy` is a different chunk, or does not end where this append starts.
     pub fn add_to(self, copy: Option<Active>) -> Active {
         let begin = || Active {
             bytes: Vec::with_capacity(self.region),
@@ -355,7 +449,7 @@ impl Growth {
         assert_eq!(
             (self.first_seq, self.at),
             (active.table.first_seq, active.bytes.len()),
-            "growth of another chunk, or out of order"
+            "the append belongs to another chunk or is out of order"
         );
         active.bytes.extend_from_slice(&self.bytes);
         active.table.rows.extend_from_slice(&self.rows);
@@ -363,7 +457,9 @@ impl Growth {
     }
 }
 
-/// A chunk of records that reclaim keeps, copied from older chunks.
+/// A chunk that is built by copying existing records, during reclaim or snapshot import.
+///
+/// The sequence numbers may have gaps, and the region is only as large as its contents need.
 #[derive(Debug)]
 pub struct Packed {
     bytes: Vec<u8>,
@@ -371,41 +467,46 @@ pub struct Packed {
 }
 
 impl Packed {
-    /// An empty chunk that stands for everything from this record on.
+    /// Creates an empty chunk that covers the history from record `first_seq` at revision `first_main` on.
     pub fn new(first_seq: Seq, first_main: Revision) -> Packed {
         Packed { bytes: vec![0; HEADER], table: Table::new(first_seq, first_main) }
     }
 
-    /// The same, with memory for a region of `len` bytes.
+    /// Reserves memory for a region of `len` bytes.
     pub fn with_room(mut self, len: usize) -> Packed {
         self.bytes.reserve_exact(len + BLOCK_SIZE);
         self
     }
 
-    /// Bytes it would take in a file now.
+    /// Returns the size that the chunk would take in a segment file if it were finished now, in bytes.
     pub fn region(&self) -> usize {
         (self.bytes.len() + self.table.encoded_len()).next_multiple_of(BLOCK_SIZE)
     }
 
-    /// Records so far.
+    /// Returns the number of records added so far.
     pub fn records(&self) -> u32 {
         self.table.len() as u32
     }
 
-    /// Whether the table can name a record: it counts from the first one.
+    /// Returns whether a table row can represent `seq` and `main`. Rows store 32-bit distances from the start
+    /// of the chunk.
     pub fn reaches(&self, seq: Seq, main: Revision) -> bool {
         seq.0 - self.table.first_seq.0 <= u64::from(u32::MAX)
             && main.0 - self.table.first_main.0 <= i64::from(u32::MAX)
     }
 
-    /// Copies a record, in order.
+    /// Appends a copy of `record`. Records must be added in ascending order.
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`PackedChunk::can_index`] is false for the record.
     pub fn push(&mut self, record: &Record<'_>) {
         self.table.push(record.seq(), record.main(), self.bytes.len());
         self.bytes.extend_from_slice(record.bytes());
         self.bytes.resize(self.bytes.len().next_multiple_of(record::ALIGN), 0);
     }
 
-    /// The whole region with its table, and the table itself.
+    /// Writes the header and the table, and returns the bytes of the whole region together with the table.
     pub fn finish(mut self) -> (Vec<u8>, Table) {
         let region = self.region();
         self.bytes.resize(region - self.table.encoded_len(), 0);
@@ -417,7 +518,8 @@ impl Packed {
     }
 }
 
-/// A zero length word means that the rest of the block is padding.
+/// Returns the offset of the next record at or after `at`. A length of 0 means that the rest of the block is
+/// padding.
 fn skip_padding(bytes: &[u8], at: usize) -> usize {
     let starts_here = bytes.get(at..at + 4).is_some_and(|word| word != [0; 4]);
     if starts_here || at.is_multiple_of(BLOCK_SIZE) { at } else { at.next_multiple_of(BLOCK_SIZE) }
@@ -442,20 +544,19 @@ fn header_crc(bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-fn parse_header(bytes: &[u8]) -> Result<(usize, Seq, Revision), String> {
+/// Returns the region size, first sequence number and first revision from a chunk header.
+fn parse_header(bytes: &[u8]) -> Result<(usize, Seq, Revision), ChunkError> {
     if bytes.len() < HEADER || bytes[..4] != MAGIC {
-        return Err("not a history chunk".into());
+        return Err(ChunkError::NotAChunk);
     }
     let format = u16::from_le_bytes([bytes[4], bytes[5]]);
     if format != FORMAT {
-        return Err(format!(
-            "history format {format}, this version reads format {FORMAT}: start a newer kontiki"
-        ));
+        return Err(ChunkError::UnknownFormat(format));
     }
     let word = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
     let long = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
     if header_crc(bytes) != word(12) {
-        return Err("damaged chunk header".into());
+        return Err(ChunkError::HeaderChecksum);
     }
     Ok((word(8) as usize, Seq(long(16)), Revision(long(24) as i64)))
 }
@@ -481,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn a_finished_chunk_finds_its_records_again() {
+    fn finished_chunk_finds_records_by_sequence_number_and_revision() {
         let (bytes, table) = filled(100).finish();
         assert_eq!(bytes.len(), REGION);
         let tail = &bytes[REGION - Table::tail_len(100)..];
@@ -498,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_chunk_is_read_back_across_padding() {
+    fn active_chunk_reopens_across_checkpoint_padding() {
         let mut active = filled(3);
         active.pad(0);
         active.append(Seq(13), None, &put(8, b"later"));
@@ -514,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_record_gets_its_own_region() {
+    fn oversized_record_gets_a_larger_chunk() {
         let value = vec![7; 3 << 20];
         let mut active = Active::new(Vec::new(), Seq(1), Revision(2), value.len() + 100, REGION);
         assert!(active.region() > 3 << 20);
@@ -527,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_fill_to_the_end_and_no_further() {
+    fn chunk_fills_its_region_without_overflowing() {
         let mut active = filled(0);
         let (value, mut n) = (vec![1; 900], 0);
         while active.fits(record::HEADER + put(5 + n, &value).wire_len(), Revision(5 + n)) {
@@ -541,7 +642,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packed_chunk_has_gaps_and_is_found_all_the_same() {
+    fn packed_chunk_finds_records_despite_gaps() {
         let (bytes, table) = filled(100).finish();
         let kept: Vec<u64> = (0..100).filter(|n| n % 7 == 3).collect();
         let mut packed = Packed::new(Seq(10), Revision(5));
@@ -562,16 +663,16 @@ mod tests {
             let next = kept.iter().find(|kept| **kept >= n).map(|kept| Seq(10 + kept));
             assert_eq!(table.row(position).map(|(seq, _, _)| seq), next);
         }
-        assert_eq!(table.last_at(Revision(7)), None, "the chunk stands for records that are gone");
+        assert_eq!(table.last_at(Revision(7)), None, "the first records that the chunk covers were dropped");
         assert_eq!(parse_header(&bytes), Ok((region, Seq(10), Revision(5))));
     }
 
     #[test]
-    fn unknown_formats_are_refused_with_the_cure() {
+    fn unknown_format_is_rejected_with_a_remedy() {
         let mut active = filled(1);
         let mut bytes = active.pad(0).to_vec();
         bytes[4] = 99;
-        let error = Active::reopen(bytes, 1).unwrap_err();
+        let error = Active::reopen(bytes, 1).unwrap_err().to_string();
         assert!(error.contains("format 99") && error.contains("newer kontiki"), "{error}");
     }
 }

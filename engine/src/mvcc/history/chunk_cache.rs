@@ -1,8 +1,14 @@
-//! Which finished chunks are in memory: the newest ones, and those that are read, within a budget.
+//! The policy that decides which finished chunks stay in memory.
 //!
-//! Beyond the budget the oldest leave at once. While nothing is written a clock goes round (Corbató 1968): its hand clears a chunk's count of
-//! reads, and takes the chunk when it finds none the next time. One that is read record by record from its file comes back whole,
-//! if there is room; it displaces nothing, so a history larger than memory does not thrash.
+//! The cache holds recent chunks and chunks that are being read, within `Config::resident_bytes`. Three rules
+//! apply:
+//!
+//! - When the budget is exceeded, the oldest chunks are evicted immediately.
+//! - While there are no writes, the replica calls [`History::sweep`], which runs the CLOCK algorithm (Corbató
+//!   1968). The clock hand resets the read counter of each chunk, and evicts the chunk if the counter is
+//!   still zero on the next pass.
+//! - An evicted chunk whose records are read often is loaded again as a whole, but only if the budget has
+//!   space for it. It never displaces another chunk, so a history that is larger than memory does not thrash.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -15,19 +21,23 @@ use super::cold::Wanted;
 use super::delta::News;
 use crate::types::Seq;
 
-/// Reads of a chunk since the hand passed, on all cores, up to `OFTEN`. Relaxed: it is a hint, and orders nothing.
+/// Counts the reads of one chunk, on all threads, since the clock hand last passed it.
+///
+/// The count saturates at `HOT_READS`. It is only a hint and synchronizes nothing, so accesses are relaxed
+/// and increments may be lost.
 #[derive(Clone, Debug)]
 pub struct Reads(Arc<AtomicU8>);
 
 impl Default for Reads {
-    /// A new chunk stays for a whole round.
+    /// Starts at 1, so that a new chunk survives one full pass of the clock hand.
     fn default() -> Reads {
         Reads(Arc::new(AtomicU8::new(1)))
     }
 }
 
 impl Reads {
-    /// One more. Nothing is written for a chunk that is read often, so cores do not take the count from each other.
+    /// Counts one read. A saturated counter is not written, so threads do not contend for the cache line of a
+    /// hot chunk.
     pub(super) fn count(&self) {
         let count = self.0.load(Ordering::Relaxed);
         if count < OFTEN {
@@ -44,21 +54,26 @@ impl Reads {
     }
 }
 
-/// Where the clock stands.
+/// The state of the eviction policy. The chunk data itself is held by the chunk directory.
 #[derive(Debug, Default)]
 pub(super) struct Residence {
-    /// Bytes in memory when they were last counted.
+    /// Size of the resident finished chunks in bytes, as of the last eviction or reload.
     bytes: usize,
-    /// The next chunk is the one with this record, or the one behind it.
+    /// The clock hand. The next chunk to examine is the first one that ends at or after this sequence number.
     hand: u64,
-    /// The chunk that was last asked back. One at a time: records that somebody waits for are in the same queue.
+    /// The chunk most recently requested for reloading. Only one reload runs at a time, because reloads share
+    /// a queue with the record loads that clients are waiting for.
     returning: Option<Seq>,
-    /// Buffers that the hand took; other cores let go of them until its next step.
+    /// Buffers evicted by the last sweep. They are released in the next sweep, by which time frontend threads
+    /// have normally dropped their references.
     leaving: Vec<Bytes>,
 }
 
 impl History {
-    /// One step of the clock, of at most 200 a round. The memory of what it takes goes back to the system.
+    /// Advances the clock hand by 1/200 of the chunks, and evicts those that have not been read since its
+    /// last pass.
+    ///
+    /// The memory of evicted chunks is recycled or released to the operating system in the following call.
     pub fn sweep(&mut self) {
         self.residence.leaving.drain(..).for_each(|bytes| self.spare.recycle(bytes));
         for _ in 0..self.records.finished.iter().count().div_ceil(STEPS_PER_ROUND) {
@@ -84,7 +99,7 @@ impl History {
         }
     }
 
-    /// Keeps to the budget.
+    /// Evicts the oldest written chunks until the resident chunks fit in the budget.
     pub(super) fn evict(&mut self) {
         let History { records, spare, told, config, residence, .. } = self;
         residence.bytes = records.finished.evict(config.resident_bytes, |first, bytes| {
@@ -95,7 +110,8 @@ impl History {
         });
     }
 
-    /// A record was found cold: asks for all of its chunk too, if that should be in memory.
+    /// Handles a cache miss on record `seq` by also requesting its whole chunk, if that chunk should be
+    /// resident.
     pub(super) fn ask_back(&mut self, seq: Seq) {
         let is_busy =
             self.residence.returning.is_some_and(|first| self.records.cold.is_wanted(Wanted::Run(first)));
@@ -105,10 +121,11 @@ impl History {
         }
     }
 
-    /// A whole chunk was read and checked. False if it is not to stay.
+    /// Makes a chunk that was loaded and verified resident again, if it should be. Returns whether it did.
     pub(super) fn take_back(&mut self, seq: Seq, table: &Arc<Table>, bytes: &Bytes) -> bool {
         let Some(first) = self.deserving(seq) else { return false };
-        let slot = self.records.finished.of_seq_mut(first).expect("just found");
+        let slot =
+            self.records.finished.of_seq_mut(first).expect("the chunk was just found in the directory");
         (slot.table, slot.bytes) = (Some(Arc::clone(table)), Some(bytes.clone()));
         let by = Some(slot.clone());
         self.tell(|| News::Moved { first, last: first, by });
@@ -116,7 +133,8 @@ impl History {
         true
     }
 
-    /// The first record of the chunk of `seq`, if that is cold, is read often, and has room.
+    /// Returns the first sequence number of the chunk that contains `seq`, if that chunk is cold, is read
+    /// often, and fits in the budget.
     fn deserving(&self, seq: Seq) -> Option<Seq> {
         let slot = self.records.finished.of_seq(seq)?;
         let has_room = self.residence.bytes + slot.info.region as usize <= self.config.resident_bytes;
@@ -124,13 +142,16 @@ impl History {
     }
 }
 
-/// So many looks at cold records cost about as much as bringing in their chunk.
+/// Number of reads from which a chunk counts as hot. This many cold reads cost about as much as loading the
+/// whole chunk.
 const OFTEN: u8 = 64;
 
+/// Number of calls to [`History::sweep`] that one pass over all chunks is divided into.
 const STEPS_PER_ROUND: usize = 200;
 
-/// Chunks that one step takes: giving them back costs some 30 us each.
+/// Maximum number of chunks that one sweep evicts. Releasing a chunk's memory takes about 30 us.
 const TAKEN_MAX: usize = 8;
 
-/// The hand leaves one byte in so many of the budget: a small store is always in memory.
+/// Sweeps stop evicting when the resident size falls to the budget divided by this, so a small store always
+/// stays in memory.
 const KEPT_PART: usize = 128;

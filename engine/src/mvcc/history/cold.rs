@@ -1,7 +1,8 @@
-//! Records that are on disk only: which reads are under way, and a bounded cache of what came back.
+//! The load queue and the cache for cold records, which are records whose chunk is not in memory.
 //!
-//! Reading a cold record takes two steps: the chunk's table (kept once read), then the record's own bytes. The
-//! caller asks again after each completion until the record is there.
+//! Loading a cold record takes up to two disk reads: first the chunk's record table, which then stays in
+//! memory, and then the record itself. The caller retries its read after each load until the record is
+//! available.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,34 +14,38 @@ use crate::mvcc::history::chunk::Table;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::types::Seq;
 
-/// Bytes of cold records kept.
+/// Maximum total size of the cached records, in bytes. Only [`REQUESTED_RECORDS_MIN`] can cause it to be
+/// exceeded.
 pub const CACHE_BYTES_MAX: usize = 32 << 20;
 
-/// Records that were asked for stay until so many others were, however long they are: whoever follows the versions of a key
-/// needs some of them together.
+/// Number of most recently requested records that stay cached regardless of their size.
+///
+/// A reader that follows the version chain of a key needs several records in memory at the same time.
 pub const ASKED_MIN: usize = 64;
 
-/// Reads under way at once.
+/// Maximum number of disk reads in flight.
 pub const READS_MAX: usize = 32;
 
-/// Whole chunks kept, for those who read the history in order: several readers with what each reads ahead.
+/// Maximum number of whole chunks cached for sequential readers. This is enough for several readers and their
+/// read-ahead.
 pub const CHUNKS_MAX: usize = 32;
 
-/// What a read under way will bring.
+/// Data to be loaded from a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Wanted {
-    /// The table of the chunk with this first sequence number.
+    /// The record table of the chunk that starts at this sequence number.
     Table(Seq),
-    /// One record.
+    /// The record with this sequence number.
     Record(Seq),
-    /// All of the chunk with this first sequence number, for whoever passes the history in order.
+    /// The whole chunk that starts at this sequence number, for a sequential reader or to make the chunk
+    /// resident again.
     Run(Seq),
-    /// The whole chunk with this first sequence number, for reclaim.
+    /// The whole chunk that starts at this sequence number, for reclaim.
     Chunk(Seq),
 }
 
 impl Wanted {
-    /// A record of the chunk it is in.
+    /// Returns a sequence number that identifies the chunk to read from.
     pub fn seq(self) -> Seq {
         match self {
             Wanted::Table(seq) | Wanted::Record(seq) | Wanted::Run(seq) | Wanted::Chunk(seq) => seq,
@@ -48,39 +53,41 @@ impl Wanted {
     }
 }
 
-/// Where a chunk is: its file and its offset there. Reclaim may have moved it when a read comes back.
+/// The segment number and byte offset of a chunk. Comparing it after a read shows whether reclaim has
+/// rewritten the chunk.
 pub type Place = (u64, u64);
 
-/// Cold reads and their results.
+/// Queued and in-flight loads, and a bounded cache of the records and chunks that were loaded.
 #[derive(Debug, Default)]
 pub struct ColdRecords {
+    /// All requests that are queued or in flight, to filter out duplicates.
     wanted: BTreeSet<Wanted>,
     queue: VecDeque<Wanted>,
     in_flight: BTreeMap<u64, (Wanted, Place)>,
     records: HashMap<Seq, Bytes>,
-    /// Cached records that were asked for, oldest first.
+    /// Cached records that a reader requested, oldest first.
     asked: VecDeque<Seq>,
-    /// Those that came with them.
+    /// Cached records that were only read ahead, oldest first.
     neighbours: VecDeque<Seq>,
     cached_bytes: usize,
-    /// Whole chunks, oldest first.
+    /// Whole chunks that were loaded for sequential readers, oldest first.
     chunks: VecDeque<(ChunkInfo, Arc<Table>, Bytes)>,
 }
 
 impl ColdRecords {
-    /// The record, if it was read before.
+    /// Returns the bytes of record `seq` if it is cached.
     pub fn record(&self, seq: Seq) -> Option<&Bytes> {
         self.records.get(&seq)
     }
 
-    /// The chunk at this place, if it was read before.
+    /// Returns the table and bytes of the chunk if it is cached and has not been rewritten since.
     pub fn chunk(&self, info: &ChunkInfo) -> Option<(&Arc<Table>, &Bytes)> {
         let place = |info: &ChunkInfo| (info.first_seq, info.segment, info.offset);
         let found = self.chunks.iter().find(|(read, ..)| place(read) == place(info));
         found.map(|(_, table, bytes)| (table, bytes))
     }
 
-    /// Keeps a chunk, and forgets the oldest ones beyond the bound.
+    /// Caches a whole chunk, evicting the oldest one if [`CHUNKS_MAX`] are already cached.
     pub fn keep_chunk(&mut self, info: ChunkInfo, table: Arc<Table>, bytes: Bytes) {
         if self.chunks.len() == CHUNKS_MAX {
             self.chunks.pop_front();
@@ -88,51 +95,54 @@ impl ColdRecords {
         self.chunks.push_back((info, table, bytes));
     }
 
-    /// Asks for something, once.
+    /// Queues a load, unless the same one is already queued or in flight.
     pub fn want(&mut self, wanted: Wanted) {
         if self.wanted.insert(wanted) {
             self.queue.push_back(wanted);
         }
     }
 
-    /// Whether it was asked for and has not come.
+    /// Returns whether `request` is queued or in flight.
     pub fn is_wanted(&self, wanted: Wanted) -> bool {
         self.wanted.contains(&wanted)
     }
 
-    /// The next thing to read, if one more may be under way.
+    /// Removes the next request from the queue, if fewer than [`READS_MAX`] reads are in flight.
+    ///
+    /// The caller must follow up with [`ColdRecords::started`] or [`ColdRecords::cancel`].
     pub fn take(&mut self) -> Option<Wanted> {
         if self.has_next() { self.queue.pop_front() } else { None }
     }
 
-    /// Whether [`ColdRecords::take`] has something.
+    /// Returns whether [`ColdRecords::take`] would return a request.
     pub fn has_next(&self) -> bool {
         self.in_flight.len() < READS_MAX && !self.queue.is_empty()
     }
 
-    /// The read is under way, of a chunk at `place`.
+    /// Records that disk operation `id` is serving `request` from the chunk at `location`.
     pub fn started(&mut self, id: u64, wanted: Wanted, place: Place) {
         self.in_flight.insert(id, (wanted, place));
     }
 
-    /// What the read with this id was for, if it is one of ours; it is no longer under way.
+    /// Records that disk operation `id` has completed, and returns its request and location. Returns `None`
+    /// for an unknown ID.
     pub fn finished(&mut self, id: u64) -> Option<(Wanted, Place)> {
         let (wanted, place) = self.in_flight.remove(&id)?;
         self.wanted.remove(&wanted);
         Some((wanted, place))
     }
 
-    /// What was taken is not there any more.
+    /// Drops a request that was taken from the queue but needs no disk read.
     pub fn forget(&mut self, wanted: Wanted) {
         self.wanted.remove(&wanted);
     }
 
-    /// Whether a file is being read.
+    /// Returns whether a read of this segment is in flight.
     pub fn is_reading(&self, segment: u64) -> bool {
         self.in_flight.values().any(|(_, place)| place.0 == segment)
     }
 
-    /// Keeps a record that was asked for, and forgets the oldest ones beyond the bound.
+    /// Caches a record that a reader requested, and evicts others if the cache is too large.
     pub fn keep(&mut self, seq: Seq, bytes: Bytes) {
         if self.insert(seq, bytes) {
             self.asked.push_back(seq);
@@ -140,7 +150,7 @@ impl ColdRecords {
         self.shrink();
     }
 
-    /// Keeps a record that came with another one: the first to be forgotten.
+    /// Caches a record that was only read ahead. Such records are evicted before requested ones.
     pub fn keep_neighbour(&mut self, seq: Seq, bytes: Bytes) {
         if self.insert(seq, bytes) {
             self.neighbours.push_back(seq);
@@ -148,7 +158,7 @@ impl ColdRecords {
         self.shrink();
     }
 
-    /// Whether it is a new one.
+    /// Stores a record, and returns `true` if it was not cached before.
     fn insert(&mut self, seq: Seq, bytes: Bytes) -> bool {
         self.cached_bytes += bytes.len();
         let old = self.records.insert(seq, bytes);
@@ -171,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_read_a_record_however_many_ask() {
+    fn duplicate_requests_share_one_read() {
         let mut cold = ColdRecords::default();
         cold.want(Wanted::Record(Seq(1)));
         cold.want(Wanted::Record(Seq(1)));
@@ -180,15 +190,15 @@ mod tests {
         cold.started(7, Wanted::Record(Seq(1)), (3, 0));
         assert!(cold.is_reading(3) && !cold.is_reading(4));
         cold.want(Wanted::Record(Seq(1)));
-        assert_eq!(cold.take(), None, "it is under way");
+        assert_eq!(cold.take(), None, "the read is already in flight");
         assert_eq!(cold.finished(7), Some((Wanted::Record(Seq(1)), (3, 0))));
         assert!(!cold.is_reading(3));
         cold.want(Wanted::Record(Seq(1)));
-        assert_eq!(cold.take(), Some(Wanted::Record(Seq(1))), "it may be asked for again later");
+        assert_eq!(cold.take(), Some(Wanted::Record(Seq(1))), "a completed load can be requested again");
     }
 
     #[test]
-    fn the_cache_and_the_reads_are_bounded() {
+    fn cache_size_and_reads_in_flight_are_bounded() {
         let mut cold = ColdRecords::default();
         let part = |parts: usize| Bytes::from(vec![0; CACHE_BYTES_MAX / parts]);
         for n in 0..3 * ASKED_MIN as u64 {
@@ -198,12 +208,15 @@ mod tests {
         }
         let newest = Seq(6 * ASKED_MIN as u64 - 2);
         assert!(cold.record(Seq(0)).is_none() && cold.record(newest).is_some());
-        assert_eq!(cold.asked.len(), 2 * ASKED_MIN, "neighbours go first");
+        assert_eq!(cold.asked.len(), 2 * ASKED_MIN, "read-ahead records are evicted first");
         for n in 0..ASKED_MIN as u64 {
             cold.keep(Seq(1000 + n), part(2));
         }
         let stays = (0..ASKED_MIN as u64).all(|n| cold.record(Seq(1000 + n)).is_some());
-        assert!(stays && cold.asked.len() == ASKED_MIN, "what was asked for is kept even if it is too large");
+        assert!(
+            stays && cold.asked.len() == ASKED_MIN,
+            "the most recently requested records stay cached regardless of size"
+        );
         for n in 0..READS_MAX as u64 + 5 {
             cold.want(Wanted::Record(Seq(1000 + n)));
             if let Some(wanted) = cold.take() {

@@ -1,10 +1,12 @@
-//! The history on other cores, which read it by themselves.
+//! Keeps the copies of the history on frontend threads up to date.
 //!
-//! Each has [`Records`] of its own, and hears with every publication what changed since the one before. Finished chunks are
-//! shared, bytes and tables alike; of the unfinished one it gets a copy of what was appended. So a follower reads without a
-//! lock, and nobody waits for it.
+//! Each frontend thread has its own [`Records`], so it reads without locks and never delays the replica
+//! thread. With every published version it receives a list of [`HistoryDelta`]s that describe the changes
+//! since the previous version. The bytes and tables of finished chunks are shared by reference count. Only
+//! the data appended to the active chunk is copied.
 //!
-//! What it finds cold it asks for; what was brought in for it is lent with [`Records::lend`].
+//! A frontend thread does no disk I/O. On a cache miss it sends a request to the replica thread, which loads
+//! the data and returns it as [`LoadedData`] from [`Records::share_loaded`].
 
 use std::sync::Arc;
 
@@ -16,37 +18,39 @@ use super::{History, Records};
 use crate::mvcc::Cold;
 use crate::types::Seq;
 
-/// A change of what can be read.
+/// One change to the history that a frontend thread must apply to its [`Records`].
 #[derive(Clone, Debug)]
 pub enum News {
-    /// The unfinished chunk has more records.
+    /// Records or padding were appended to the active chunk.
     Grown(Growth),
-    /// It is finished.
+    /// The active chunk was finished.
     Finished(Slot),
-    /// The bytes of the chunk that begins with this record left memory.
+    /// The chunk that starts at this sequence number was evicted from memory.
     Evicted(Seq),
-    /// Reclaim put a chunk, or nothing, in the place of others; or one is back in memory, in its own place.
+    /// A range of chunks was replaced or removed by reclaim, or one chunk became resident again and replaces
+    /// its own entry.
     Moved {
-        /// First record of the first of them.
+        /// First sequence number of the first chunk in the range.
         first: Seq,
-        /// First record of the last of them.
+        /// First sequence number of the last chunk in the range.
         last: Seq,
-        /// What is there now.
+        /// The new chunk, or `None` if all records in the range were obsolete.
         by: Option<Slot>,
     },
 }
 
-/// What followers know.
+/// Tracks which changes have not yet been passed to frontend threads.
 #[derive(Debug, Default)]
 pub(super) struct Told {
-    /// Changes since [`History::take_news`].
+    /// Changes to finished chunks since the last [`History::take_deltas`].
     pub news: Vec<News>,
-    /// Bytes and rows of the unfinished chunk that were told.
+    /// Number of bytes and table rows of the active chunk that earlier deltas covered.
     bytes: usize,
     rows: usize,
 }
 
-/// What a follower asked for, as far as it is in memory.
+/// The data that the replica thread returns to a frontend thread after a cache miss. Parts that are not in
+/// memory are absent.
 #[derive(Clone, Debug, Default)]
 pub struct Lent {
     table: Option<(ChunkInfo, Arc<Table>)>,
@@ -55,32 +59,41 @@ pub struct Lent {
 }
 
 impl History {
-    /// From here on [`History::take_news`] says what followers must know; they begin with [`Records::copy`], made
-    /// right after the first call of it.
+    /// Starts recording changes for [`History::take_deltas`].
+    ///
+    /// A frontend thread must start from a [`Records::copy`] that was made immediately after a call to
+    /// `take_deltas`.
     pub fn begin_news(&mut self) {
         self.told.get_or_insert_default();
     }
 
-    pub(super) fn tell(&mut self, news: impl FnOnce() -> News) {
+    /// Queues a delta. The closure is called only if deltas are enabled.
+    pub(super) fn tell(&mut self, delta: impl FnOnce() -> News) {
         if let Some(told) = &mut self.told {
-            told.news.push(news());
+            told.news.push(delta());
         }
     }
 
-    /// Whether chunks came or went since [`History::take_news`].
+    /// Returns whether a chunk was finished, evicted or replaced since the last [`History::take_deltas`].
     pub fn has_news(&self) -> bool {
         self.told.as_ref().is_some_and(|told| !told.news.is_empty())
     }
 
-    /// What changed since the last call. Not inside a transaction.
+    /// Returns the changes since the last call, in the order in which they must be applied.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a transaction is open.
     pub fn take_news(&mut self) -> Vec<News> {
-        assert!(!self.open, "news inside a transaction");
+        assert!(!self.in_transaction, "cannot take history deltas inside a transaction");
         let Some(told) = &mut self.told else { return Vec::new() };
         let mut news = std::mem::take(&mut told.news);
-        if news.iter().any(|news| matches!(news, News::Finished(_))) {
+        if news.iter().any(|delta| matches!(delta, News::Finished(_))) {
             (told.bytes, told.rows) = (0, 0);
         }
-        // A checkpoint pads it, without a record: whoever begins now has that, so the others must, too.
+        // Compare bytes rather than records, because a checkpoint appends padding without a record. A copy
+        // made now contains that padding, so older copies must receive it too, or the next append would not
+        // fit both.
         if let Some(active) = &self.records.active
             && !active.table().is_empty()
             && active.filled() > told.bytes
@@ -93,7 +106,12 @@ impl History {
 }
 
 impl Records {
-    /// The same for another core. Not inside a transaction.
+    /// Creates the initial copy for a frontend thread. Finished chunks are shared, and the cold record cache
+    /// starts empty.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a transaction is open.
     pub fn copy(&self) -> Records {
         let mut copy = Records { finished: self.finished.clone(), ..Records::default() };
         if let Some(active) = self.active.as_ref().filter(|active| !active.table().is_empty()) {
@@ -103,12 +121,19 @@ impl Records {
         copy
     }
 
-    /// Follows a change.
-    pub fn hear(&mut self, news: News) {
-        match news {
+    /// Applies one change to a frontend thread's copy.
+    ///
+    /// # Panics
+    ///
+    /// May panic if deltas are skipped or applied out of order.
+    pub fn hear(&mut self, delta: News) {
+        match delta {
             News::Grown(growth) => {
                 let active = growth.add_to(self.active.take());
-                let (last, main, _) = active.table().row(active.table().len() - 1).expect("it has grown");
+                let (last, main, _) = active
+                    .table()
+                    .row(active.table().len() - 1)
+                    .expect("an append leaves at least one record");
                 (self.last_seq, self.last_main) = (last, main);
                 self.active = Some(active);
             }
@@ -126,7 +151,8 @@ impl Records {
         }
     }
 
-    /// What a follower found cold, as far as it is here.
+    /// Returns the data that resolves a frontend thread's cache miss, to the extent that it is in memory
+    /// here.
     pub fn lend(&self, cold: &Cold) -> Lent {
         let (Cold::Record(seq) | Cold::Table(seq) | Cold::Run(seq)) = *cold else { return Lent::default() };
         let Some(slot) = self.finished.of_seq(seq) else { return Lent::default() };
@@ -146,7 +172,9 @@ impl Records {
         }
     }
 
-    /// Keeps what was lent. The chunk may have been moved meanwhile: then it is of no use.
+    /// Caches data from [`Records::share_loaded`] in a frontend thread's copy.
+    ///
+    /// A table or a whole chunk has no effect if reclaim has rewritten the chunk in the meantime.
     pub fn keep_lent(&mut self, lent: Lent) {
         if let Some((info, table)) = lent.table
             && let Some(slot) = self.finished.of_seq_mut(info.first_seq)

@@ -1,4 +1,5 @@
-//! Finished chunks, in order: where each is in the files, and what of it is in memory.
+//! The directory of finished chunks, which records where each chunk is stored and which parts of it are in
+//! memory.
 
 use std::sync::Arc;
 
@@ -9,44 +10,46 @@ use crate::mvcc::history::chunk::Table;
 use crate::mvcc::history::chunk_cache::Reads;
 use crate::types::{Revision, Seq};
 
-/// What the index keeps about a finished chunk, in a small table keyed by `first_seq`.
+/// The durable description of a finished chunk. It is stored as a row of the index's history table, keyed by
+/// `first_seq`.
 ///
-/// First and last are what the chunk stands for; records that reclaim took are not there any more.
+/// The first and last sequence numbers and revisions give the range that the chunk covers. Reclaim may have
+/// dropped any of the records in that range.
 ///
-/// Row: segment 8, offset in the segment 8, region 4, records 4, first main 8, last seq 8, last main 8, dead 4; little
-/// endian.
+/// The row value has these little-endian fields, with sizes in bytes: `segment` (8), `offset` (8), `region`
+/// (4), `records` (4), `first_main` (8), `last_seq` (8), `last_main` (8), `obsolete` (4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkInfo {
-    /// First sequence number, also the row's key.
+    /// First sequence number that the chunk covers. This is also the row key.
     pub first_seq: Seq,
-    /// Last sequence number.
+    /// Last sequence number that the chunk covers.
     pub last_seq: Seq,
-    /// Main revision of the first record.
+    /// Revision of the record `first_seq`.
     pub first_main: Revision,
-    /// Main revision of the last record.
+    /// Revision of the record `last_seq`.
     pub last_main: Revision,
-    /// Number of the file.
+    /// Number of the segment file that holds the chunk.
     pub segment: u64,
-    /// First byte in it.
+    /// Byte offset of the chunk in the segment file.
     pub offset: u64,
-    /// Bytes it takes there.
+    /// Size of the chunk in the segment file, in bytes.
     pub region: u32,
-    /// Records it holds.
+    /// Number of records in the chunk, which is at least 1.
     pub records: u32,
-    /// Those of them that nobody may read any more.
+    /// Number of those records that reclaim has counted as obsolete.
     pub dead: u32,
 }
 
 impl ChunkInfo {
-    /// Bytes of a row's value.
+    /// Size of the encoded row value, in bytes.
     pub const ROW: usize = 8 + 8 + 4 + 4 + 8 + 8 + 8 + 4;
 
-    /// The row's key: ascending order is history order.
+    /// Returns the row key. It is big-endian, so that the index sorts chunks in history order.
     pub fn key(&self) -> [u8; 8] {
         self.first_seq.0.to_be_bytes()
     }
 
-    /// The row's value.
+    /// Returns the row value.
     pub fn encode(&self) -> [u8; ChunkInfo::ROW] {
         let mut row = [0; ChunkInfo::ROW];
         row[..8].copy_from_slice(&self.segment.to_le_bytes());
@@ -60,7 +63,7 @@ impl ChunkInfo {
         row
     }
 
-    /// Reads a row.
+    /// Decodes a row. Returns `None` if it has the wrong size or its fields are inconsistent.
     pub fn decode(key: &[u8], row: &[u8]) -> Option<ChunkInfo> {
         let row: &[u8; ChunkInfo::ROW] = row.try_into().ok()?;
         let long = |at: usize| u64::from_le_bytes(row[at..at + 8].try_into().expect("eight bytes"));
@@ -81,112 +84,127 @@ impl ChunkInfo {
         (ordered && fits && info.records > 0 && info.dead <= info.records).then_some(info)
     }
 
-    /// Bytes that its dead records take, taking all records for equally long.
+    /// Estimates the bytes taken by obsolete records, assuming that all records in the chunk have the same
+    /// size.
     pub fn dead_bytes(&self) -> u64 {
         u64::from(self.region) * u64::from(self.dead) / u64::from(self.records)
     }
 
-    /// The file it is in.
+    /// Returns the name of the segment file that holds the chunk.
     pub fn file(&self) -> FileName {
         FileName::History(self.segment)
     }
 }
 
-/// A finished chunk.
+/// A directory entry: one finished chunk and its in-memory state.
 #[derive(Clone, Debug)]
 pub struct Slot {
-    /// Where it is.
+    /// The chunk's range and location.
     pub info: ChunkInfo,
-    /// Where its records are, if known.
+    /// The chunk's record table, once it has been built or loaded.
     pub table: Option<Arc<Table>>,
-    /// Its bytes, while resident.
+    /// The chunk's bytes, while it is resident.
     pub bytes: Option<Bytes>,
-    /// The file has it too, so that the bytes may go.
+    /// Whether the write to the segment file has completed. Only then may `bytes` be evicted.
     pub written: bool,
-    /// How much it is read.
+    /// Recent reads, for the eviction policy.
     pub reads: Reads,
 }
 
 impl Slot {
-    /// One that is in its file only.
+    /// Creates the entry for a chunk that is only on disk.
     pub fn cold(info: ChunkInfo) -> Slot {
         Slot { info, table: None, bytes: None, written: true, reads: Reads::default() }
     }
 
-    /// One that is in memory only.
+    /// Creates the entry for a chunk that is in memory and has not been written yet.
     pub fn unwritten(info: ChunkInfo, table: Table, bytes: Bytes) -> Slot {
         Slot { table: Some(Arc::new(table)), bytes: Some(bytes), written: false, ..Slot::cold(info) }
     }
 
-    /// Offset in the chunk and length of what holds a record, padding included, if the table is known.
+    /// Returns the offset in the chunk and the padded length of record `seq`, or `None` if the table is not
+    /// loaded or lacks it.
     pub fn extent(&self, seq: Seq) -> Option<(usize, usize)> {
         let end = self.info.region as usize - Table::tail_len(self.info.records);
         self.table.as_ref()?.extent(seq, end)
     }
 }
 
-/// All finished chunks, ascending.
+/// All finished chunks, in ascending order of sequence number.
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
     slots: Vec<Slot>,
 }
 
 impl Directory {
-    /// Adds the next chunk.
+    /// Adds a chunk at the end.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the chunk does not start after the end of the last one.
     pub fn push(&mut self, slot: Slot) {
         if let Some(last) = self.slots.last() {
-            assert!(last.info.last_seq < slot.info.first_seq, "{:?} before {:?}", last.info, slot.info);
+            assert!(
+                last.info.last_seq < slot.info.first_seq,
+                "chunks are out of order: {:?} before {:?}",
+                last.info,
+                slot.info
+            );
         }
         self.slots.push(slot);
     }
 
-    /// The last chunk.
+    /// Returns the newest finished chunk.
     pub fn last(&self) -> Option<&Slot> {
         self.slots.last()
     }
 
-    /// All chunks, ascending.
+    /// Iterates over all chunks in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = &Slot> {
         self.slots.iter()
     }
 
-    /// The chunk behind the one that begins with `first`.
+    /// Returns the first chunk that starts after sequence number `first`.
     pub fn after(&self, first: Seq) -> Option<&Slot> {
         self.slots.get(self.slots.partition_point(|slot| slot.info.first_seq <= first))
     }
 
-    /// Puts a chunk, or nothing, in the place of those that begin with `first` to `last`, and returns what was there.
+    /// Replaces the chunks whose first sequence numbers are in `first..=last` with `replacement`, and returns
+    /// the old entries.
     pub fn replace(&mut self, first: Seq, last: Seq, by: Option<Slot>) -> Vec<Slot> {
         let from = self.slots.partition_point(|slot| slot.info.first_seq < first);
         let to = self.slots.partition_point(|slot| slot.info.first_seq <= last);
         self.slots.splice(from..to, by).collect()
     }
 
-    /// The chunk that may hold `seq`.
+    /// Returns the chunk that covers `seq`. The record itself may have been reclaimed.
     pub fn of_seq(&self, seq: Seq) -> Option<&Slot> {
         let after = self.slots.partition_point(|slot| slot.info.first_seq <= seq);
         self.slots[..after].last().filter(|slot| seq <= slot.info.last_seq)
     }
 
-    /// The chunks from the one with the first record at or after `seq` on, ascending.
+    /// Returns the chunks that end at or after `seq`, in ascending order.
     pub fn from_seq(&self, seq: Seq) -> &[Slot] {
         &self.slots[self.slots.partition_point(|slot| slot.info.last_seq < seq)..]
     }
 
-    /// Like [`Directory::of_seq`], to change it.
+    /// Returns the chunk that covers `seq`, for modification.
     pub fn of_seq_mut(&mut self, seq: Seq) -> Option<&mut Slot> {
         let after = self.slots.partition_point(|slot| slot.info.first_seq <= seq);
         self.slots[..after].last_mut().filter(|slot| seq <= slot.info.last_seq)
     }
 
-    /// The chunk with the last record at or below `revision`.
+    /// Returns the last chunk that starts at or before `revision`.
     pub fn of_revision(&self, revision: Revision) -> Option<&Slot> {
         let after = self.slots.partition_point(|slot| slot.info.first_main <= revision);
         self.slots[..after].last()
     }
 
-    /// Drops bytes of the oldest written chunks until at most `budget` bytes are resident, and hands them over with their chunk's first
-    /// record. Gives the bytes that stay.
+    /// Evicts written chunks, oldest first, until at most `budget` bytes are resident or only unwritten
+    /// chunks remain.
+    ///
+    /// Calls `dropped` with the first sequence number and the bytes of each evicted chunk. Returns the number
+    /// of bytes that are still resident.
     pub fn evict(&mut self, budget: usize, mut dropped: impl FnMut(Seq, Bytes)) -> usize {
         let mut resident: usize =
             self.slots.iter().filter_map(|slot| slot.bytes.as_ref()).map(Bytes::len).sum();
@@ -222,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_round_trip_and_nonsense_is_refused() {
+    fn rows_round_trip_and_malformed_rows_are_rejected() {
         let row = info(5, 9);
         assert_eq!(ChunkInfo::decode(&row.key(), &row.encode()), Some(row));
         let nonsense = ChunkInfo { last_seq: Seq(4), ..row };
@@ -232,13 +250,13 @@ mod tests {
         assert_eq!(
             ChunkInfo::decode(&nonsense.key(), &nonsense.encode()),
             None,
-            "more dead records than records"
+            "the obsolete count exceeds the record count"
         );
         assert_eq!(row.dead_bytes(), (1 << 18) * 2 / 5);
     }
 
     #[test]
-    fn a_chunk_takes_the_place_of_its_sources() {
+    fn rewritten_chunk_replaces_its_source_chunks() {
         let slot = |first, last| Slot::cold(info(first, last));
         let mut directory = Directory::default();
         [(1, 10), (11, 20), (21, 30), (31, 40)]
@@ -256,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_are_found_by_number_and_by_revision() {
+    fn chunks_are_found_by_sequence_number_and_revision() {
         let mut directory = Directory::default();
         for (first, last) in [(1, 10), (11, 20), (31, 40)] {
             let bytes = Some(Bytes::from(vec![0; 100]));
@@ -271,8 +289,8 @@ mod tests {
         assert_eq!([main(1), main(2), main(25), main(99)], [None, Some(1), Some(11), Some(31)]);
         let mut dropped = 0;
         directory.evict(150, |_, bytes| dropped += bytes.len());
-        assert_eq!(dropped, 200, "the oldest go first");
+        assert_eq!(dropped, 200, "the oldest chunks are evicted first");
         directory.evict(0, |_, bytes| dropped += bytes.len());
-        assert_eq!(dropped, 200, "an unwritten chunk stays");
+        assert_eq!(dropped, 200, "an unwritten chunk is never evicted");
     }
 }

@@ -1,8 +1,8 @@
-//! Getting chunks into the files: what is written, in which order, and when it is stable.
+//! The queue of operations that create, write, sync and delete segment files.
 //!
-//! Writes are cached and unordered; a *barrier* (a checkpoint wants everything so far on stable storage) waits for
-//! the writes before it and then syncs every file they touched. A new file is created, and its directory synced,
-//! before the first write to it is issued.
+//! Writes go to the page cache and may complete in any order. A checkpoint makes them durable with a
+//! *barrier*, which waits for all operations queued before it and then syncs every file that has unsynced
+//! writes. A new file is created, and its directory is synced, before the first write to it is issued.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,19 +11,20 @@ use bytes::Bytes;
 use crate::disk::{DiskError, Durability, FileName, Op, Outcome, Owner, Token};
 use crate::types::Seq;
 
-/// Writes on their way.
+/// Queued and in-flight operations on segment files. This is a state machine that performs no I/O itself.
 #[derive(Debug, Default)]
 pub struct Flush {
     queue: VecDeque<(u64, Step)>,
     in_flight: BTreeMap<u64, Step>,
     next_id: u64,
-    /// Segments with completed writes that no sync covered.
+    /// Segments with completed writes that have not been synced.
     dirty: BTreeSet<u64>,
     barrier: Option<Barrier>,
-    /// The disk had no room; nothing is begun until [`Flush::retry`].
+    /// Whether an operation failed because the disk is full. No operation starts until [`WriteQueue::retry`].
     full: bool,
 }
 
+/// An operation on a segment file. In a `Write`, `chunk` is set if the write contains the end of that chunk.
 #[derive(Clone, Debug)]
 enum Step {
     Create { segment: u64 },
@@ -33,7 +34,7 @@ enum Step {
 }
 
 impl Step {
-    /// Bytes that it writes.
+    /// Returns the number of bytes that the operation writes.
     fn bytes(&self) -> usize {
         match self {
             Step::Write { data, .. } => data.len(),
@@ -44,42 +45,48 @@ impl Step {
 
 #[derive(Debug)]
 enum Barrier {
-    /// Waits for the steps before this id.
+    /// Waiting for all operations with an ID below this one.
     Writing(u64),
-    /// Waits for this many syncs.
+    /// Waiting for this number of syncs.
     Syncing(usize),
 }
 
-/// What a completion means to the history.
+/// The effect of a completed operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// Nothing to do.
+    /// The caller has nothing to do.
     None,
-    /// The chunk that begins here is wholly in its file.
+    /// The chunk that starts at this sequence number is completely written, though not necessarily synced.
     Written(Seq),
-    /// Everything before the barrier is on stable storage.
+    /// Everything queued before the barrier is durable.
     Stable,
 }
 
 impl Flush {
-    /// The file will be needed; writes queued later wait for it.
+    /// Queues the creation of a segment file. Operations queued later wait until it has completed.
     pub fn create(&mut self, segment: u64) {
         self.push(Step::Create { segment });
     }
 
-    /// Queues bytes of a chunk; `chunk` names it if these are its last.
+    /// Queues a write. If `data` contains the end of a chunk, `chunk` must be that chunk's first sequence
+    /// number.
     pub fn write(&mut self, segment: u64, offset: u64, data: Bytes, chunk: Option<Seq>) {
         self.push(Step::Write { segment, offset, data, chunk });
     }
 
-    /// Queues the end of a file that no checkpoint names and nobody reads.
+    /// Queues the deletion of a segment file. No checkpoint may reference the file, and no read of it may be
+    /// in flight.
     pub fn remove(&mut self, segment: u64) {
         self.push(Step::Remove { segment });
     }
 
-    /// Asks for everything queued so far to become stable. One barrier at a time.
+    /// Starts a barrier that makes everything queued so far durable.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the previous barrier has not completed.
     pub fn barrier(&mut self) {
-        assert!(self.barrier.is_none(), "a second barrier before the first is through");
+        assert!(self.barrier.is_none(), "the previous barrier has not completed");
         self.barrier = Some(Barrier::Writing(self.next_id));
         self.advance_barrier();
     }
@@ -89,7 +96,7 @@ impl Flush {
         self.next_id += 1;
     }
 
-    /// The next operation to carry out, if one may start now.
+    /// Returns the next operation to perform, if one may start now.
     pub fn poll(&mut self) -> Option<(Token, Op)> {
         if self.full || self.must_wait() {
             return None;
@@ -107,8 +114,11 @@ impl Flush {
         Some((Token { owner: Owner::History, id }, op))
     }
 
-    /// A file is created before it is written. And the write that ends a chunk waits for the part that a checkpoint wrote
-    /// ahead: writes complete in any order, and the chunk leaves memory when its last one has.
+    /// Returns whether the operation at the front of the queue must wait for one that is in flight.
+    ///
+    /// All operations wait for the creation of a file. In addition, the last write of a chunk waits for any
+    /// earlier part of the chunk that a checkpoint is writing. Writes complete in any order, and the chunk
+    /// may be evicted as soon as its last write completes, so a read could otherwise see an unwritten part.
     fn must_wait(&self) -> bool {
         let ends_chunk = match self.queue.front() {
             Some((_, Step::Write { segment, chunk: Some(_), .. })) => Some(*segment),
@@ -121,46 +131,57 @@ impl Flush {
         })
     }
 
-    /// Whether the token is one of ours.
+    /// Returns whether `id` belongs to an operation in flight from this queue.
     pub fn owns(&self, id: u64) -> bool {
         self.in_flight.contains_key(&id)
     }
 
-    /// A fresh id from the same numbering, for operations that are not queued here.
+    /// Allocates an ID for an operation that is not queued here, so that all history operations have distinct
+    /// IDs.
     pub fn take_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id - 1
     }
 
-    /// Whether nothing is under way or could be.
+    /// Returns whether no operation is in flight, and the queue is empty or blocked by a full disk.
     pub fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && (self.queue.is_empty() || self.full)
     }
 
-    /// Whether the disk had no room for a write or a new file, which waits now.
+    /// Returns whether the queue is blocked because a write or a file creation found the disk full.
     pub fn is_full(&self) -> bool {
         self.full
     }
 
-    /// There may be room now.
+    /// Unblocks the queue after a full disk, so that the failed operation is tried again.
     pub fn retry(&mut self) {
         self.full = false;
     }
 
-    /// Bytes that wait to be written.
+    /// Returns the number of bytes in writes that have not started.
     pub fn queued_bytes(&self) -> usize {
         self.queue.iter().map(|(_, step)| step.bytes()).sum()
     }
 
-    /// Those, and the ones that are being written.
+    /// Returns the number of bytes in writes that are queued or in flight.
     pub fn unwritten_bytes(&self) -> usize {
         self.queued_bytes() + self.in_flight.values().map(Step::bytes).sum::<usize>()
     }
 
-    /// Reports an operation's outcome. An error is final and the process ends, but for a disk without room: nobody was told
-    /// that a write had happened, and the log has what it is about, so it waits and is done again.
+    /// Handles the result of an operation from [`WriteQueue::poll`].
+    ///
+    /// A write or file creation that fails because the disk is full is queued again. That is safe because
+    /// nothing relies on it yet and the WAL holds the same data.
+    ///
+    /// # Errors
+    ///
+    /// Returns any other disk error, including every failed sync. The error is fatal.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `id` is not in flight.
     pub fn on_completed(&mut self, id: u64, outcome: Outcome) -> Result<Progress, DiskError> {
-        let step = self.in_flight.remove(&id).expect("a completion of a history operation in flight");
+        let step = self.in_flight.remove(&id).expect("a completed history operation was in flight");
         match outcome {
             Err(error) if error.is_full() && matches!(step, Step::Create { .. } | Step::Write { .. }) => {
                 self.queue.push_front((id, step));
@@ -178,21 +199,22 @@ impl Flush {
             }
             Step::Sync { .. } => {
                 let Some(Barrier::Syncing(left)) = &mut self.barrier else {
-                    unreachable!("a sync without a barrier")
+                    unreachable!("a sync completed without a barrier")
                 };
                 *left -= 1;
             }
         }
-        // A chunk's last write and the barrier never coincide: the barrier still has its syncs to do.
+        // Returning `Stable` cannot hide a `Written`: after a write, the barrier still has to sync that file.
         if self.advance_barrier() { Ok(Progress::Stable) } else { Ok(progress) }
     }
 
-    /// Whether a barrier is being waited for.
+    /// Returns whether a barrier is in progress.
     pub fn has_barrier(&self) -> bool {
         self.barrier.is_some()
     }
 
-    /// Moves the barrier on; true if it is through.
+    /// Queues the barrier's syncs once its writes have completed. Returns `true` if the barrier is now
+    /// complete.
     fn advance_barrier(&mut self) -> bool {
         if let Some(Barrier::Writing(before)) = self.barrier {
             let waiting =
@@ -203,7 +225,7 @@ impl Flush {
             let dirty = std::mem::take(&mut self.dirty);
             self.barrier = Some(Barrier::Syncing(dirty.len()));
             for segment in dirty {
-                // In front of later writes: a checkpoint does not wait for what came after it.
+                // Queue the sync ahead of later writes, so that the checkpoint does not wait for them.
                 self.queue.push_front((self.next_id, Step::Sync { segment }));
                 self.next_id += 1;
             }
@@ -226,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_created_before_it_is_written() {
+    fn file_is_created_before_it_is_written() {
         let mut flush = Flush::default();
         flush.create(1);
         flush.write(1, 0, Bytes::from_static(b"x"), None);
@@ -238,12 +260,15 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_is_written_when_all_its_parts_are() {
+    fn last_write_of_a_chunk_waits_for_its_earlier_parts() {
         let mut flush = Flush::default();
         flush.write(1, 0, Bytes::from_static(b"what a checkpoint wrote"), None);
         flush.write(1, 4096, Bytes::from_static(b"the rest"), Some(Seq(5)));
         let (part, _) = flush.poll().unwrap();
-        assert!(flush.poll().is_none(), "the rest could complete first, and the chunk leave memory");
+        assert!(
+            flush.poll().is_none(),
+            "the last write could complete first and allow the chunk to be evicted"
+        );
         assert_eq!((flush.queued_bytes(), flush.unwritten_bytes()), (8, 31));
         assert_eq!(done(&mut flush, part), Progress::None);
         let (rest, _) = flush.poll().unwrap();
@@ -251,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_barrier_syncs_what_was_before_it_and_waits_for_nothing_after() {
+    fn barrier_syncs_earlier_writes_without_waiting_for_later_ones() {
         let mut flush = Flush::default();
         flush.write(1, 0, Bytes::from_static(b"a"), Some(Seq(5)));
         flush.write(2, 0, Bytes::from_static(b"b"), None);
@@ -269,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_without_room_is_done_again_and_a_sync_never() {
+    fn full_disk_retries_creates_and_writes_but_not_syncs() {
         let full = || Err(DiskError::new("write history", &std::io::ErrorKind::StorageFull.into()));
         let mut flush = Flush::default();
         flush.create(1);
@@ -294,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_final() {
+    fn write_error_is_fatal() {
         let mut flush = Flush::default();
         flush.write(1, 0, Bytes::from_static(b"a"), None);
         let (token, _) = flush.poll().unwrap();

@@ -1,6 +1,8 @@
-//! Records from elsewhere, in order, into files of their own: the history of a leader's state, or of a snapshot.
+//! Builds a new history from an ordered stream of records, such as a Raft snapshot or a snapshot file that is
+//! being restored.
 //!
-//! Nothing names these files until a checkpoint has their rows, so that a start takes them for strays.
+//! The records are written to new segment files. Nothing references those files until a checkpoint contains
+//! their chunk rows, so if the process crashes first, the next start deletes them.
 
 use std::collections::VecDeque;
 
@@ -13,19 +15,21 @@ use super::record::Record;
 use crate::disk::{Durability, FileName, Op};
 use crate::types::{Revision, Seq};
 
-/// Chunks in one write. Each write is a way to a thread and back.
+/// Number of chunks combined into one write, because each write costs a round trip to a background thread.
 const GATHERED: usize = 4;
 
-/// A history being written. Its operations are carried out one after the other.
+/// Packs records into chunks and produces the disk operations that write them.
+///
+/// The caller must perform the operations one at a time, in order.
 #[derive(Debug)]
 pub struct Import {
     config: Config,
     durability: Durability,
-    /// Where the next chunk goes.
+    /// Segment number and offset of the next chunk.
     segment: u64,
     offset: u64,
     packed: Option<Packed>,
-    /// Chunks that end there, and are in no write yet.
+    /// Finished chunks that are not part of a write yet. They end at `offset`.
     gathered: Vec<u8>,
     last: (Seq, Revision),
     chunks: Vec<ChunkInfo>,
@@ -33,7 +37,10 @@ pub struct Import {
 }
 
 impl Import {
-    /// Into files from number `segment` on, none of which is there, by writes of this `durability`.
+    /// Creates an importer that writes segments numbered from `segment` on, using writes with the given
+    /// `durability`.
+    ///
+    /// None of those segment files may exist yet.
     pub fn new(config: Config, segment: u64, durability: Durability) -> Import {
         let last = (Seq(0), Revision::INITIAL);
         Import {
@@ -49,7 +56,7 @@ impl Import {
         }
     }
 
-    /// Takes the next record. False, and nothing happens, if it does not come behind the last.
+    /// Adds the next record. Returns `false` and changes nothing if the record is out of order.
     #[must_use]
     pub fn add(&mut self, record: &Record<'_>) -> bool {
         let (seq, main) = (record.seq(), record.main());
@@ -68,23 +75,23 @@ impl Import {
         true
     }
 
-    /// No record follows: all is durable with the last operation.
+    /// Ends the import. The history is durable once all remaining operations have completed.
     pub fn end(&mut self) {
         self.end_chunk();
         self.end_file();
     }
 
-    /// The next operation.
+    /// Returns the next disk operation to perform, if any.
     pub fn poll(&mut self) -> Option<Op> {
         self.ops.pop_front()
     }
 
-    /// The rows of the chunks so far.
+    /// Returns the chunks finished so far. The caller stores them as rows of the new index.
     pub fn chunks(&self) -> &[ChunkInfo] {
         &self.chunks
     }
 
-    /// The files that operations so far make.
+    /// Returns the segment files that the operations produced so far create.
     pub fn files(&self) -> impl Iterator<Item = FileName> {
         self.chunks.iter().filter(|info| info.offset == 0).map(ChunkInfo::file)
     }

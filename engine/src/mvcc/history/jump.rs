@@ -1,40 +1,47 @@
-//! Jump pointers: reading an old revision of a key costs O(log versions) hops.
+//! Jump pointers, which find an old version of a key in O(log versions) steps.
 //!
-//! The chain of a key's records is a skew-binary list (Myers, "An applicative random-access stack", 1983): the
-//! records fall into perfect trees whose sizes are 1, 3, 7, ...; a record that joins two trees of equal size becomes
-//! the root of both, and its jump leads past them. To compute the next jump only the roots are needed, at most
-//! 2 log n of them, so they are kept here for the keys that change often, by the sequence number of their newest
-//! record. The book is bounded and lost at restart: a key without an entry starts a new bottom, its older records stay
-//! reachable through `prev`, and no answer depends on it.
+//! The records of a key form a skew-binary list (Myers, "An applicative random-access stack", 1983). They are
+//! grouped into perfect binary trees of sizes 1, 3, 7 and so on. If the two newest trees have the same size,
+//! a new record joins them and becomes their root. Otherwise it starts a tree of size 1. In both cases its
+//! jump pointer leads to the root of the next older tree.
+//!
+//! Computing the next pointer needs only the roots, of which there are at most 2 log n. [`JumpTable`] keeps
+//! them in memory for frequently written keys. The table is bounded and is lost on restart. A key without an
+//! entry starts a new list, and its older records remain reachable one by one through `prev`. The table
+//! therefore affects only the speed of reads, never their results.
 
 use foldhash::HashMap;
 
 use crate::types::Seq;
 
-/// Keys whose roots are kept.
+/// Maximum number of keys in the table. The table is cleared when it is full.
 const STACKS_MAX: usize = 64 * 1024;
 
-/// A key's history is worth an entry from this version on: most Kubernetes objects never get there.
+/// The version from which a key gets an entry. Most Kubernetes objects never reach it.
 const VERSION_MIN: i64 = 4;
 
-/// Roots of the trees of one key, oldest first: (records in the tree, its root).
+/// The trees of one key, oldest first. Each element holds the number of records in the tree and its root.
 type Stack = Vec<(u64, Seq)>;
 
-/// The roots of frequently written keys.
+/// The tree roots of frequently written keys, indexed by the sequence number of each key's newest record.
 #[derive(Debug, Default)]
 pub struct Jumps {
     by_newest: HashMap<Seq, Stack>,
 }
 
 impl Jumps {
-    /// Makes `seq` the newest record of the key whose newest one was `prev`, and returns its jump pointer.
+    /// Registers record `seq` as the successor of `prev` and returns its jump pointer.
+    ///
+    /// `version` is the key's version in the new record, or 0 for a tombstone.
     pub fn push(&mut self, prev: Option<Seq>, seq: Seq, version: i64) -> Option<Seq> {
         let prev = prev?;
         let mut stack = match self.by_newest.remove(&prev) {
             Some(stack) => stack,
-            // A first version with one before it is of a key that is deleted and made again: locks are, without end.
+            // Skip keys with few versions. Version 1 with a predecessor is not skipped: that key was deleted
+            // and created again, which lock keys do indefinitely.
             None if version != 1 && version < VERSION_MIN => return None,
-            // Its versions are few for the size of the history, and a crowd of such keys would only empty the book.
+            // Skip keys that are written rarely compared with the whole history. Their chains are short, and
+            // many such keys would only cause the table to be cleared.
             None if seq.0 - prev.0 > STACKS_MAX as u64 => return None,
             None => vec![(1, prev)],
         };
@@ -58,8 +65,7 @@ impl Jumps {
 mod tests {
     use super::*;
 
-    /// Hops from the newest record to the newest one at or below `target`, following the rule of
-    /// `History::version_at`.
+    /// Counts the steps from the newest record to record `target`, using the same rule as `Records::seq_at`.
     fn hops(jumps: &[Option<Seq>], target: u64) -> usize {
         let (mut at, mut hops) = (jumps.len() as u64, 0);
         while at > target {
@@ -77,9 +83,10 @@ mod tests {
         (1..=len).map(|n| book.push((n > 1).then(|| Seq(n - 1)), Seq(n), n as i64)).collect()
     }
 
-    /// Found by review: reclaim went from record to record, for all locks of an hour.
+    /// Without jump pointers, reclaim would visit every record of a lock key, for example all of an hour's
+    /// acquisitions.
     #[test]
-    fn a_key_that_is_made_again_and_again_has_jumps() {
+    fn repeatedly_recreated_key_gets_jump_pointers() {
         let mut book = Jumps::default();
         let version = |n: u64| (n % 2) as i64;
         let jumps: Vec<_> =
@@ -88,21 +95,21 @@ mod tests {
     }
 
     #[test]
-    fn old_versions_are_a_few_hops_away() {
+    fn any_of_100_000_versions_is_reached_in_at_most_42_hops() {
         let jumps = chain(100_000);
         let worst = (1..=100_000).map(|target| hops(&jumps, target)).max().unwrap();
         assert!(worst <= 42, "{worst} hops");
     }
 
     #[test]
-    fn jumps_only_lead_back() {
+    fn jump_pointers_lead_only_to_older_records() {
         for (i, jump) in chain(5_000).into_iter().enumerate() {
             assert!(jump.is_none_or(|j| j.0 < i as u64 + 1), "record {} jumps to {jump:?}", i + 1);
         }
     }
 
     #[test]
-    fn a_forgotten_key_starts_over() {
+    fn key_without_an_entry_starts_a_new_list() {
         let mut book = Jumps::default();
         assert_eq!(book.push(None, Seq(1), 1), None);
         assert_eq!(book.push(Some(Seq(900)), Seq(901), 800), Some(Seq(900)));
@@ -111,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_book_is_bounded() {
+    fn jump_table_size_is_bounded() {
         let mut book = Jumps::default();
         for n in 0..3 * STACKS_MAX as u64 {
             book.push(Some(Seq(2 * n + 1)), Seq(2 * n + 2), 10);

@@ -1,57 +1,53 @@
-//! The history: every version of every key, in revision order, in wire form.
+//! The history: an append-only log of every version of every key, in revision order.
 //!
-//! Append-only. A record is found by its sequence number; a key's records are chained from the newest back, and the
-//! index knows the newest. Range answers, watch events and HashKV copy the stored bytes out unchanged.
+//! Each version is one [`Record`], which contains the encoded `mvccpb.KeyValue`. Range responses, watch
+//! events and HashKV copy those bytes unchanged. A record is identified by its sequence number ([`Seq`]). The
+//! [index](crate::mvcc::index) stores the sequence number of each key's newest record, and each record stores
+//! the sequence number of the previous one, so the versions of a key form a chain from newest to oldest.
 //!
-//! Records gather in an [active chunk](chunk::Active) of 256 KiB; full chunks go to files of 64 MiB
-//! and stay [resident] while they are new or read. No answer waits for these writes: what a crash loses is in
-//! the log, and replay appends it again at the same place. Only a checkpoint makes the history stable, and the
-//! checkpoint's meta page is what says how far it reaches ([`Mark`]).
+//! # Writing
 //!
-//! Reads never touch the disk: a record that is not resident is [`Cold`], the caller [asks](History::fetch) for it
-//! and tries again when it is there.
+//! Records are appended to an in-memory [`ActiveChunk`] of 256 KiB. A full chunk is *finished*: it is written
+//! to a 64 MiB *segment* file, and stays in memory ("resident") while it is recent or being read. Responses
+//! to clients never wait for these writes, because the WAL already holds the same data. After a crash, replay
+//! appends the lost records again at the same offsets. Only a checkpoint syncs the segment files, and its
+//! meta page stores where the durable history ends ([`HistoryMark`]).
+//!
+//! # Reading
+//!
+//! A read never blocks on the disk. If the record is only on disk ("cold"), the read returns a [`CacheMiss`].
+//! The caller passes that to [`History::fetch`] and retries when the load has completed. [`History`] performs
+//! no I/O after it is opened: it returns operations from [`History::poll_disk`] and receives their results in
+//! [`History::on_completed`].
+//!
+//! # Modules
+//!
+//! - [`record`] and [`chunk`] define the on-disk format, and [`jump`] computes the pointers that shorten long
+//!   chains.
+//! - [`directory`] lists the finished chunks, [`flush`] writes them, and `segments` decides when a file can
+//!   be deleted.
+//! - [`Records`] looks up single records, and [`run`] reads them sequentially.
+//! - [`chunk_cache`], [`cold`] and [`buffer_pool`] manage the memory for chunks and records.
+//! - [`delta`] keeps the copies on frontend threads up to date.
+//! - [`import`] builds a new history from a snapshot.
+//! - `rewrite` provides the operations that [reclaim](crate::mvcc::reclaim) needs.
+//!
+//! `docs/internals/formats/history.md` describes the design.
 
-// One record, byte by byte.
-pub mod record;
-
-// Jump pointers between a key's records.
-pub mod jump;
-
-// What can be read of all this.
-mod records;
-
-// The same on other cores.
-pub mod delta;
-
-// The unit of writing, finding and eviction.
-pub mod chunk;
-
-// Finished chunks, in order.
-pub mod directory;
-
-// Getting chunks into the files.
-pub mod flush;
-
-// Which chunks are in memory.
-pub mod chunk_cache;
-
-// Buffers for the next ones.
 pub mod buffer_pool;
-
-// Records that are on disk only.
+pub mod chunk;
+pub mod chunk_cache;
 pub mod cold;
-
-// Records in order, a chunk at a time.
-pub mod run;
-
-// Records from elsewhere, into files of their own.
+pub mod delta;
+pub mod directory;
+pub mod flush;
 pub mod import;
-
-// Files in use, and files that may go.
-mod segments;
-
-// What reclaim asks of the history.
+pub mod jump;
+pub mod record;
+mod records;
 mod rewrite;
+pub mod run;
+mod segments;
 
 use std::sync::Arc;
 
@@ -69,21 +65,22 @@ use directory::{ChunkInfo, Slot};
 use flush::{Flush, Progress};
 use import::Import;
 use jump::Jumps;
-use record::{Change, NewRecord, Record};
+use record::{Change, Damage, NewRecord, Record};
 use rewrite::{Loaded, Moves};
 use segments::Shelf;
 
 pub use records::Records;
 pub use rewrite::{Seen, Source};
 
-/// Sizes, in bytes.
+/// Size limits of the history, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// A file takes chunks until the next one would pass this.
+    /// Target size of a segment file. A new segment is started when the next chunk would exceed it.
     pub segment_bytes: u64,
-    /// A chunk takes records until the next one would pass this; a multiple of 4096.
+    /// Size of a chunk, which must be a multiple of 4096. Only a chunk that starts with an oversized record
+    /// is larger.
     pub chunk_bytes: usize,
-    /// Finished chunks beyond this leave memory, oldest first.
+    /// Memory budget for finished chunks. When it is exceeded, the oldest chunks are evicted first.
     pub resident_bytes: usize,
 }
 
@@ -93,61 +90,64 @@ impl Default for Config {
     }
 }
 
-/// Bytes read with a cold record, if the chunk has as many and they come from a disk: it reads no less in the same time,
-/// and what was written together is often read together.
+/// Bytes to read for one cold record, limited to the end of its chunk.
+///
+/// A disk returns this much in the same time as a single record, and records that were written together are
+/// often read together. The read-ahead is skipped if the record is found in the page cache.
 const READ_AHEAD: usize = 16 << 10;
 
-/// Where the history ended at a checkpoint; part of the meta page.
+/// The end of the history at a checkpoint. It is stored in the checkpoint's meta page.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
-    /// Records of finished and unfinished chunks: the last sequence number.
+    /// Sequence number of the last record, whether it is in a finished chunk or in the active one.
     pub last_seq: u64,
-    /// Revision of the last record; 1 for an empty history.
+    /// Revision of the last record, or 1 if the history is empty.
     pub last_main: i64,
-    /// File of the unfinished chunk.
+    /// Number of the segment that holds the active chunk, or that the next chunk will go to.
     pub segment: u64,
-    /// Its offset there.
+    /// Byte offset of that chunk in `segment`.
     pub offset: u64,
-    /// Bytes of it that are written, a multiple of 4096; 0 if there is no unfinished chunk.
+    /// Bytes of the active chunk that are on disk. This is a multiple of 4096, and 0 if there is no active
+    /// chunk.
     pub written: u32,
-    /// Records in those bytes.
+    /// Number of records in the `written` bytes.
     pub records: u32,
 }
 
-/// All versions not yet reclaimed.
+/// The writable history, which holds every version that has not been reclaimed. The replica thread owns it.
 #[derive(Debug)]
 pub struct History {
     config: Config,
     records: Records,
-    /// Bytes of all finished chunks.
+    /// Total size of all finished chunks, in bytes.
     finished_bytes: u64,
-    /// Where the active chunk, or else the next one, goes.
+    /// Segment number and offset of the active chunk, or of the next chunk if there is no active one.
     segment: u64,
     offset: u64,
-    /// Bytes of the active chunk that were handed to the disk.
+    /// Bytes of the active chunk that checkpoints have already queued for writing.
     submitted: usize,
-    /// Chunks finished since [`History::take_finished`].
+    /// First sequence numbers of the chunks finished since the last [`History::take_finished`].
     new_rows: Vec<Seq>,
-    /// A transaction is open.
-    open: bool,
+    /// Whether records have been appended since the last [`History::end_transaction`].
+    in_transaction: bool,
     jumps: Jumps,
     flush: Flush,
     residence: Residence,
     spare: Spare,
     shelf: Shelf,
-    /// Number of the next new file.
+    /// Number that the next new segment file will get.
     next_segment: u64,
     moves: Moves,
-    /// The chunk that reclaim had read.
+    /// The chunk that was most recently loaded from disk for reclaim.
     loaded: Option<Loaded>,
-    /// Something that was asked for need not be read any more.
+    /// Load requests that turned out to need no disk read. [`History::take_skipped_loads`] drains them.
     settled: Vec<Wanted>,
-    /// What changed for other cores, if there are any.
+    /// Changes to pass to frontend threads. `None` until [`History::enable_deltas`] is called.
     told: Option<delta::Told>,
 }
 
 impl History {
-    /// An empty history.
+    /// Creates an empty history.
     pub fn new(config: Config) -> History {
         History {
             config,
@@ -157,7 +157,7 @@ impl History {
             offset: 0,
             submitted: 0,
             new_rows: Vec::new(),
-            open: false,
+            in_transaction: false,
             jumps: Jumps::default(),
             flush: Flush::default(),
             residence: Residence::default(),
@@ -171,10 +171,20 @@ impl History {
         }
     }
 
-    /// Opens the history that a checkpoint left: its finished chunks in order, and where it ended. Reads the one
-    /// unfinished chunk, and no other. `let_go` are files that the checkpoint before it may need, and it does not.
+    /// Opens the history of a checkpoint.
     ///
-    /// Errors: a disk that refuses, or stored bytes that are not what the checkpoint promised.
+    /// `rows` lists the finished chunks in ascending order, and `mark` says where the history ended.
+    /// `released_segments` lists the segments that this checkpoint no longer uses but the previous checkpoint
+    /// may still need. Only the active chunk is read from disk.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`HistoryError::Disk`] if a disk operation fails, and [`HistoryError::Corrupt`] if the active
+    /// chunk is corrupt, has an unknown format, or does not end where `mark` says.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `rows` overlap or are not in ascending order.
     pub fn open(
         config: Config,
         rows: Vec<ChunkInfo>,
@@ -187,7 +197,8 @@ impl History {
             (Seq(mark.last_seq), Revision(mark.last_main));
         (history.segment, history.offset) = (mark.segment, mark.offset);
         let files = disk.list().map_err(OpenError::Disk)?;
-        // One that is listed may be gone: the newer checkpoint, which let it go, was durable once and is rotten now.
+        // A listed segment may be gone already. A newer checkpoint may have become durable, allowed its
+        // deletion, and then been corrupted, so that recovery fell back to this checkpoint.
         let exists = |segment: &u64| files.iter().any(|(file, _)| *file == FileName::History(*segment));
         let let_go: Vec<u64> = let_go.into_iter().filter(exists).collect();
         let newest = let_go.iter().copied().chain(rows.iter().map(|info| info.segment)).max();
@@ -201,8 +212,12 @@ impl History {
             let file = FileName::History(mark.segment);
             let bytes =
                 disk::read(disk, file, mark.offset, mark.written as usize).map_err(OpenError::Disk)?;
-            let active = Active::reopen(bytes.to_vec(), mark.records)
-                .map_err(|what| OpenError::Damaged(format!("{file} at offset {}: {what}", mark.offset)))?;
+            let active = Active::reopen(bytes.to_vec(), mark.records).map_err(|what| {
+                OpenError::Damaged(format!(
+                    "cannot open the chunk in {file} at offset {}: {what}",
+                    mark.offset
+                ))
+            })?;
             history.submitted = mark.written as usize;
             history.records.active = Some(active);
         }
@@ -211,15 +226,22 @@ impl History {
             reached.or(history.records.finished.last().map(|slot| slot.info.last_seq)).unwrap_or(Seq(0));
         if reached != history.records.last_seq {
             return Err(OpenError::Damaged(format!(
-                "history ends at record {reached}, not at {}",
+                "the history ends at record {reached}, but the checkpoint expects it to end at record {}",
                 mark.last_seq
             )));
         }
         Ok(history)
     }
 
-    /// Removes files that the opened checkpoint does not know: what was begun after it will be begun again. To be called
-    /// before the first append, and not before the log agreed with the checkpoint: one that was lost knows no file.
+    /// Deletes the segment files that the opened checkpoint does not reference. WAL replay will create them
+    /// again.
+    ///
+    /// Call this before the first append, but only after checking that the WAL matches the checkpoint. If the
+    /// real checkpoint has been lost, no file is referenced, and this would delete the entire history.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`HistoryError::Disk`] if the files cannot be listed or deleted.
     pub fn remove_strays(&self, disk: &mut dyn Disk) -> Result<(), OpenError> {
         let begun = (self.offset > 0 || self.submitted > 0).then_some(self.segment);
         for (file, _) in disk.list().map_err(OpenError::Disk)? {
@@ -231,51 +253,75 @@ impl History {
         Ok(())
     }
 
-    /// Begins the history that is to take this one's place, in files whose numbers this one will never reach.
+    /// Starts importing a history that will replace this one, for example from a Raft snapshot.
+    ///
+    /// The new segment numbers start 2^32 above the current ones, so they cannot collide with segments that
+    /// this history creates in the meantime.
     pub fn successor(&self) -> Import {
         Import::new(self.config, self.next_segment + (1 << 32), Durability::DropBehind)
     }
 
-    /// What can be read.
+    /// Returns the read-only part of the history.
     pub fn records(&self) -> &Records {
         &self.records
     }
 
-    /// Sequence number the next record gets.
+    /// Returns the sequence number that the next record will get.
     pub fn next_seq(&self) -> Seq {
         Seq(self.records.last_seq.0 + 1)
     }
 
-    /// Revision of the last record; 1 if there is none.
+    /// Returns the revision of the last record, or 1 if the history is empty.
     pub fn last_main(&self) -> Revision {
         self.records.last_main
     }
 
-    /// Appends a version. Records of one transaction follow each other with `sub` from 0, and
-    /// [`History::end_transaction`] closes them; revisions are dense.
+    /// Appends one version of a key and returns its sequence number.
+    ///
+    /// The records of a transaction are appended consecutively, with `sub` counting from 0, and are followed
+    /// by a call to [`History::end_transaction`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if the record does not continue the open transaction or start the next revision, or if
+    /// `new.prev` is not an earlier record.
     pub fn append(&mut self, new: &NewRecord<'_>) -> Seq {
         let seq = self.next_seq();
-        assert_eq!(new.sub == 0, !self.open, "record {seq} at sub revision {} of {}", new.sub, new.main);
-        assert!(new.prev.is_none_or(|p| p < seq), "record {seq} would follow {:?}", new.prev);
-        let expected = if self.open { self.records.last_main } else { self.records.last_main.next() };
-        assert_eq!(new.main, expected, "record {seq} skips a revision");
+        assert_eq!(
+            new.sub == 0,
+            !self.in_transaction,
+            "record {seq} has sub revision {} of revision {}, but 0 must mark the start of a transaction",
+            new.sub,
+            new.main
+        );
+        assert!(
+            new.prev.is_none_or(|p| p < seq),
+            "record {seq} has a previous version that is not older: {:?}",
+            new.prev
+        );
+        let expected =
+            if self.in_transaction { self.records.last_main } else { self.records.last_main.next() };
+        assert_eq!(new.main, expected, "record {seq} is not in the current or next revision");
         let version = match new.change {
             Change::Put { version, .. } => version,
             Change::Delete => 0,
         };
         let jump = self.jumps.push(new.prev, seq, version);
         self.room_for(record::HEADER + new.wire_len(), seq, new.main).append(seq, jump, new);
-        (self.records.last_seq, self.records.last_main, self.open) = (seq, new.main, true);
+        (self.records.last_seq, self.records.last_main, self.in_transaction) = (seq, new.main, true);
         seq
     }
 
-    /// Closes the transaction; one without records leaves no trace.
+    /// Marks the last appended record as the end of its transaction. Does nothing if the transaction had no
+    /// records.
     pub fn end_transaction(&mut self) {
-        if std::mem::take(&mut self.open) {
+        if std::mem::take(&mut self.in_transaction) {
             self.records.active.as_mut().expect("an open transaction has a record").seal_record(true);
         }
     }
 
+    /// Returns an active chunk with space for a record of `len` bytes, finishing the current one if it is
+    /// full.
     fn room_for(&mut self, len: usize, seq: Seq, main: Revision) -> &mut Active {
         if self.records.active.as_ref().is_some_and(|active| !active.fits(len, main)) {
             self.finish_active();
@@ -285,10 +331,11 @@ impl History {
             self.place(active.region() as u64);
             self.records.active = Some(active);
         }
-        self.records.active.as_mut().expect("just made")
+        self.records.active.as_mut().expect("an active chunk was just created")
     }
 
-    /// Chooses the file and offset for a chunk of `region` bytes.
+    /// Chooses the segment and offset for a new chunk of `region` bytes, and queues the creation of a new
+    /// segment if needed.
     fn place(&mut self, region: u64) {
         if self.offset > 0 && self.offset + region > self.config.segment_bytes {
             let full = std::mem::replace(&mut self.segment, self.next_segment);
@@ -301,6 +348,7 @@ impl History {
         }
     }
 
+    /// Finishes the active chunk, queues the write of its remaining bytes, and adds it to the directory.
     fn finish_active(&mut self) {
         let Some(mut active) = self.records.active.take() else { return };
         active.seal_record(false);
@@ -329,17 +377,25 @@ impl History {
         self.submitted = 0;
     }
 
-    /// Chunks finished since the last call; the caller puts their rows into the index before it publishes.
+    /// Returns the first sequence numbers of the chunks finished since the last call.
+    ///
+    /// The caller must store their [`ChunkInfo`] rows in the index before it publishes the next version.
     pub fn take_finished(&mut self) -> Vec<Seq> {
         std::mem::take(&mut self.new_rows)
     }
 
-    /// Fixes where the history ends for a checkpoint that is being pinned, and starts making it stable. Rows of
-    /// [`History::take_finished`] must be taken after this and before the root is pinned.
+    /// Returns the current end of the history for a new checkpoint, and starts writing and syncing everything
+    /// up to it.
     ///
-    /// The caller waits for [`History::is_stable`] before it writes the meta page.
+    /// This may finish the active chunk, so the caller must store the rows from [`History::take_finished`]
+    /// after this call and before it pins the index root. The caller must also wait for
+    /// [`History::is_stable`] before it writes the meta page.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a transaction is open, or if the previous checkpoint is not yet stable.
     pub fn begin_checkpoint(&mut self) -> Mark {
-        assert!(!self.open, "a checkpoint inside a transaction");
+        assert!(!self.in_transaction, "cannot begin a checkpoint inside a transaction");
         if self.records.active.as_ref().is_some_and(Active::is_nearly_full) {
             self.finish_active();
         }
@@ -363,13 +419,20 @@ impl History {
         mark
     }
 
-    /// Whether the last [`Mark`] is on stable storage.
+    /// Returns whether everything up to the last [`HistoryMark`] has been synced to disk.
     pub fn is_stable(&self) -> bool {
         !self.flush.has_barrier()
     }
 
-    /// Asks for what a read found cold; [`History::poll_disk`] has the operation, and [`History::on_completed`], or
-    /// [`History::take_settled`], says when what is returned here has come.
+    /// Queues a load of the data that a read missed.
+    ///
+    /// [`History::poll_disk`] produces the disk read. When the read should be retried, the returned request
+    /// is reported by [`History::on_completed`] or [`History::take_skipped_loads`]. A record whose chunk
+    /// table is not in memory takes two rounds: the first loads only the table.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `miss` is [`CacheMiss::Page`] or [`CacheMiss::Corrupt`], which the history cannot resolve.
     pub fn fetch(&mut self, cold: &Cold) -> Wanted {
         let wanted = match *cold {
             Cold::Record(seq) => match self.records.finished.of_seq(seq) {
@@ -382,7 +445,7 @@ impl History {
                 Wanted::Run(first)
             }
             Cold::Chunk(first) => Wanted::Chunk(first),
-            Cold::Page(_) | Cold::Damaged(_) => unreachable!("{cold:?} is not the history's"),
+            Cold::Page(_) | Cold::Damaged(_) => unreachable!("the history cannot load {cold:?}"),
         };
         self.records.cold.want(wanted);
         if let Wanted::Record(seq) = wanted {
@@ -391,7 +454,7 @@ impl History {
         wanted
     }
 
-    /// The next operation to carry out: chunks on their way to the files, and cold reads.
+    /// Returns the next disk operation to perform, if any. Writes, syncs and deletions come before reads.
     pub fn poll_disk(&mut self) -> Option<(Token, Op)> {
         self.remove_unread();
         if let Some(work) = self.flush.poll() {
@@ -399,7 +462,8 @@ impl History {
         }
         while let Some(wanted) = self.records.cold.take() {
             let Some((place, op)) = self.read_of(wanted) else {
-                // Reclaim was faster; whoever asked looks again.
+                // Reclaim has removed or rewritten the data, or it is already in memory. The waiter retries
+                // its read.
                 self.records.cold.forget(wanted);
                 self.settled.push(wanted);
                 continue;
@@ -411,24 +475,28 @@ impl History {
         None
     }
 
-    /// Whether [`History::poll_disk`] would begin a cold read.
+    /// Returns whether a load is queued and may start at the next [`History::poll_disk`].
     pub fn has_reads(&self) -> bool {
         self.records.cold.has_next()
     }
 
-    /// What was asked for and, since the last call, turned out to need no read.
+    /// Returns the load requests that were resolved without a disk read since the last call. Their waiters
+    /// should retry.
     pub fn take_settled(&mut self) -> Vec<Wanted> {
         std::mem::take(&mut self.settled)
     }
 
-    /// The read that brings what is wanted, unless that is not there any more, or in memory: a chunk that was moved since it
-    /// was asked for may not be in its file yet.
+    /// Builds the disk read for `request`. Returns `None` if the data no longer exists or is already in
+    /// memory.
+    ///
+    /// A resident chunk must not be read from disk: if it was rewritten after the request was queued, its
+    /// write may not have completed yet.
     fn read_of(&self, wanted: Wanted) -> Option<(Place, Op)> {
         let slot = self.records.finished.of_seq(wanted.seq()).filter(|slot| slot.bytes.is_none())?;
         let (region, tail) = (slot.info.region as usize, Table::tail_len(slot.info.records));
         let (at, enough, len) = match wanted {
             Wanted::Table(_) => (region - tail, tail, tail),
-            // It was read ahead, and another core asks for it.
+            // Read-ahead has already cached this chunk, and the request came from a frontend thread.
             Wanted::Run(_) if self.records.cold.chunk(&slot.info).is_some() => return None,
             Wanted::Run(_) | Wanted::Chunk(_) => (0, region, region),
             Wanted::Record(seq) => {
@@ -441,29 +509,43 @@ impl History {
         Some(((segment, offset), op))
     }
 
-    /// Reports the outcome of an operation of [`History::poll_disk`]; returns what has come, if it was a read.
+    /// Handles the result of an operation from [`History::poll_disk`]. If the operation was a read, returns
+    /// the load request that it completes.
     ///
-    /// Errors: final. A write or sync that failed cannot be repeated, and bytes that differ from what was written
-    /// must not be answered from; the process ends.
+    /// # Errors
+    ///
+    /// Returns [`HistoryError::Disk`] if the operation failed, and [`HistoryError::Corrupt`] if the bytes
+    /// read fail validation. Both are fatal, because a failed write or sync cannot be retried safely and
+    /// corrupt data must not be served. A write that fails because the disk is full is not an error; see
+    /// [`History::is_full`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if `token` does not belong to an operation in flight.
     pub fn on_completed(&mut self, token: Token, outcome: Outcome) -> Result<Option<Wanted>, OpenError> {
-        assert_eq!(token.owner, Owner::History, "a completion of {token:?}");
+        assert_eq!(token.owner, Owner::History, "{token:?} does not belong to the history");
         if self.flush.owns(token.id) {
             if let Progress::Written(first) =
                 self.flush.on_completed(token.id, outcome).map_err(OpenError::Disk)?
             {
-                self.records.finished.of_seq_mut(first).expect("a written chunk is listed").written = true;
+                self.records
+                    .finished
+                    .of_seq_mut(first)
+                    .expect("a written chunk is in the directory")
+                    .written = true;
                 self.evict();
             }
             return Ok(None);
         }
         let (wanted, place) =
-            self.records.cold.finished(token.id).expect("a completion of a history read under way");
+            self.records.cold.finished(token.id).expect("a completed history read was in flight");
         let Output::Data(data) = outcome.map_err(OpenError::Disk)? else {
             unreachable!("a read returned no data");
         };
         let slot = self.records.finished.of_seq(wanted.seq());
         if slot.is_none_or(|slot| (slot.info.segment, slot.info.offset) != place) {
-            // Reclaim moved the chunk meanwhile; whoever asked looks again.
+            // Reclaim rewrote or removed the chunk during the read. The data is discarded and the waiter
+            // retries.
             return Ok(Some(wanted));
         }
         match wanted {
@@ -476,26 +558,20 @@ impl History {
     }
 
     fn install_table(&mut self, first: Seq, tail: &[u8]) -> Result<(), OpenError> {
-        let slot = self.records.finished.of_seq_mut(first).expect("a table's chunk is listed");
+        let slot =
+            self.records.finished.of_seq_mut(first).expect("the chunk of a loaded table is in the directory");
         slot.table = Some(Arc::new(table_of(&slot.info, tail)?));
         Ok(())
     }
 
     fn install_record(&mut self, seq: Seq, data: Bytes) -> Result<(), OpenError> {
-        let info = self.records.finished.of_seq(seq).expect("a record's chunk is listed").info;
+        let info =
+            self.records.finished.of_seq(seq).expect("the chunk of a loaded record is in the directory").info;
         let len = match Record::parse(&data) {
             Ok(record) if record.seq() == seq => record.padded_len().min(data.len()),
-            other => {
-                let found = other
-                    .map_or_else(|damage| format!("{damage:?}"), |record| format!("record {}", record.seq()));
-                return Err(OpenError::Damaged(format!(
-                    "{} at offset {}: record {seq} of the chunk there is {found}",
-                    info.file(),
-                    info.offset,
-                )));
-            }
+            other => return Err(OpenError::Damaged(corrupt_record_message(&info, seq, other))),
         };
-        // A slice would keep all of the buffer in memory.
+        // Copy the record, because a slice would keep the whole read-ahead buffer in memory.
         let (record, behind) = data.split_at(len);
         let record = if behind.is_empty() { data.clone() } else { Bytes::copy_from_slice(record) };
         self.records.cold.keep(seq, record);
@@ -503,8 +579,10 @@ impl History {
         Ok(())
     }
 
-    /// Keeps the whole records behind one that was asked for. What does not parse is cut off, or padding, or will be
-    /// reported when it is asked for.
+    /// Caches the complete records that were read ahead after the record `last`.
+    ///
+    /// Parsing stops silently at the first failure. The bytes there are a truncated record or padding, or
+    /// else they are corrupt, which is reported when that record is requested.
     fn install_neighbours(&mut self, mut last: Seq, mut data: &[u8]) {
         while let Ok(record) = Record::parse(data) {
             if record.seq() <= last {
@@ -517,44 +595,51 @@ impl History {
         }
     }
 
-    /// Buffers for the next chunks.
+    /// Returns the pool that provides buffers for new chunks.
     pub fn spare_mut(&mut self) -> &mut Spare {
         &mut self.spare
     }
 
-    /// Bytes of all chunks, finished or not.
+    /// Returns the total size of the finished chunks and the filled part of the active chunk, in bytes.
     pub fn size(&self) -> u64 {
         self.finished_bytes + self.records.active.as_ref().map_or(0, |active| active.filled() as u64)
     }
 }
 
-/// The table of a finished chunk.
+/// Parses the record table of a finished chunk from the chunk's last bytes, and checks it against `info`.
 fn table_of(info: &ChunkInfo, tail: &[u8]) -> Result<Table, OpenError> {
     let table = Table::parse(tail, info.first_seq, info.first_main);
     table.filter(|table| table.last_seq() <= info.last_seq).ok_or_else(|| {
-        OpenError::Damaged(format!("{} at offset {}: damaged table", info.file(), info.offset))
+        OpenError::Damaged(format!(
+            "{} is corrupt: the record table of the chunk at offset {} is invalid",
+            info.file(),
+            info.offset
+        ))
     })
 }
 
-/// Why the history cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Builds the error message for a record of the chunk `info` that is not the expected record `seq`.
+///
+/// `found` is the result of parsing the bytes at the record's offset.
+fn corrupt_record_message(info: &ChunkInfo, seq: Seq, found: Result<Record<'_>, Damage>) -> String {
+    let reason = match found {
+        Ok(record) => format!("record {} is stored in its place", record.seq()),
+        Err(error) => error.to_string(),
+    };
+    let (file, offset) = (info.file(), info.offset);
+    format!("{file} is corrupt: cannot read record {seq} of the chunk at offset {offset}: {reason}")
+}
+
+/// A fatal error while opening, writing or loading the history.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// The disk refused an operation.
+    /// A disk operation failed.
+    #[error("{0}")]
     Disk(DiskError),
-    /// Stored bytes are not what was written; the text names file and offset.
+    /// Stored data failed validation. The message names the file and the offset.
+    #[error("{0}")]
     Damaged(String),
 }
-
-impl std::fmt::Display for OpenError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            OpenError::Disk(error) => error.fmt(f),
-            OpenError::Damaged(what) => f.write_str(what),
-        }
-    }
-}
-
-impl std::error::Error for OpenError {}
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! One record of the history: a version of a key, already in wire form.
+//! The on-disk format of a history record, which holds one version of one key.
 //!
 //! ```text
 //!  offset  size
@@ -12,19 +12,22 @@
 //!      44     4  flags
 //!      48     -  mvccpb.KeyValue, canonical: fields 1..6 ascending, zeros omitted, minimal varints
 //! ```
-//! All numbers are little endian. Records start at multiples of 8 so that the header of a resident record can be
-//! read in place; the gap is zero. A length of 0 means "no more records in this 4 KiB block": the writer pads to the
-//! next block at a checkpoint, so that no block that holds durable bytes is ever written again.
+//! All integers are little-endian. Records start at multiples of 8 bytes so that the header of a resident
+//! record can be read in place, and the gaps are zeroed. A length of 0 means that the current 4 KiB block has
+//! no more records. A checkpoint pads to the next block in this way, so that a block with durable data is
+//! never written again.
 //!
-//! The wire bytes are what range answers, watch events and HashKV copy out unchanged, which is why they are stored
-//! encoded: etcd hashes exactly these bytes (its `mvcc/hash.go`), and protobuf's freedom ends here.
+//! The `KeyValue` is stored in its protobuf encoding (the "wire form") because range responses, watch events
+//! and HashKV copy it unchanged. etcd hashes exactly these bytes (see its `mvcc/hash.go`), so only the
+//! canonical encoding is allowed, although protobuf permits others.
 
 use crate::mvcc::wire;
 use crate::types::{LeaseId, Revision, Seq};
 
-/// Bytes before the wire form.
+/// Size of the record header that precedes the `KeyValue`, in bytes.
 pub const HEADER: usize = JUMP + 8 + 8 + 4 + 4;
 
+// Byte offsets of the header fields.
 const LENGTH: usize = 0;
 const CRC: usize = LENGTH + 4;
 const SEQ: usize = CRC + 4;
@@ -35,49 +38,50 @@ const SUB: usize = MAIN + 8;
 const FLAGS: usize = SUB + 4;
 const _: () = assert!(HEADER == FLAGS + 4 && HEADER == 48);
 
-/// Alignment of a record's first byte.
+/// Alignment of the start of a record, in bytes.
 pub const ALIGN: usize = 8;
 
+// Flag bits. `FIRST` and `LAST` mark the first and the last record of a transaction.
 const TOMBSTONE: u32 = 1 << 0;
 const FIRST: u32 = 1 << 1;
 const LAST: u32 = 1 << 2;
 const KNOWN_FLAGS: u32 = TOMBSTONE | FIRST | LAST;
 
-/// A version about to be written.
+/// A version of a key that is about to be appended to the history.
 #[derive(Clone, Copy, Debug)]
 pub struct NewRecord<'a> {
     /// Main revision of the transaction.
     pub main: Revision,
-    /// Position within the transaction.
+    /// Position of the change within the transaction, from 0.
     pub sub: u32,
-    /// Sequence number of the key's previous version, tombstones included.
+    /// Sequence number of the key's previous record, which may be a tombstone.
     pub prev: Option<Seq>,
-    /// The key.
+    /// The key, which must not be empty.
     pub key: &'a [u8],
-    /// What becomes of it.
+    /// The put or delete that is applied to the key.
     pub change: Change<'a>,
 }
 
-/// What a record does to its key.
+/// The change that a record makes to its key.
 #[derive(Clone, Copy, Debug)]
 pub enum Change<'a> {
-    /// The key gets a value.
+    /// Sets the key's value.
     Put {
-        /// The value.
+        /// The new value.
         value: &'a [u8],
-        /// Revision that opened the generation.
+        /// The key's create revision.
         created: Revision,
-        /// Version within it, from 1.
+        /// The key's version, which is 1 when the key is created.
         version: i64,
-        /// Lease, or none.
+        /// The attached lease, or [`LeaseId::NONE`].
         lease: LeaseId,
     },
-    /// The generation ends.
+    /// Deletes the key. The record is a tombstone.
     Delete,
 }
 
 impl NewRecord<'_> {
-    /// Length of the wire form, in bytes; what the index keeps as `wire_len`.
+    /// Returns the length of the encoded `KeyValue`, in bytes. The index stores this as `wire_len`.
     pub fn wire_len(&self) -> usize {
         let head = wire::bytes_field_len(self.key.len()) + wire::int_field_len(self.main.0);
         match self.change {
@@ -106,15 +110,21 @@ impl NewRecord<'_> {
     }
 }
 
-/// Appends `record` to `out` under `seq`, first of its transaction if `sub` is 0, with room for the CRC, which
-/// [`seal`] fills when it is known whether another record of the transaction follows.
+/// Appends `record` to `out` with sequence number `seq`, and pads it to [`ALIGN`].
+///
+/// The checksum is left as zero. [`seal`] fills it in once it is known whether the record is the last of its
+/// transaction.
+///
+/// # Panics
+///
+/// Panics if the length of `out` is not a multiple of [`ALIGN`], or if the record is 4 GiB or larger.
 pub fn encode(out: &mut Vec<u8>, seq: Seq, jump: Option<Seq>, record: &NewRecord<'_>) {
     let start = out.len();
-    assert!(start.is_multiple_of(ALIGN), "record {seq} would start at {start}");
+    assert!(start.is_multiple_of(ALIGN), "record {seq} would start at unaligned offset {start}");
     let len = HEADER + record.wire_len();
     let first = if record.sub == 0 { FIRST } else { 0 };
     let tombstone = if matches!(record.change, Change::Delete) { TOMBSTONE } else { 0 };
-    out.extend_from_slice(&u32::try_from(len).expect("a record is smaller than a segment").to_le_bytes());
+    out.extend_from_slice(&u32::try_from(len).expect("a record is smaller than 4 GiB").to_le_bytes());
     out.extend_from_slice(&[0; 4]);
     out.extend_from_slice(&seq.0.to_le_bytes());
     out.extend_from_slice(&record.prev.map_or(0, |p| p.0).to_le_bytes());
@@ -128,7 +138,12 @@ pub fn encode(out: &mut Vec<u8>, seq: Seq, jump: Option<Seq>, record: &NewRecord
     out.resize(out.len().next_multiple_of(ALIGN), 0);
 }
 
-/// Finishes the record at the start of `bytes`: sets its place in the transaction and the CRC.
+/// Writes the checksum of the record at the start of `bytes`. If `last` is set, first flags it as the end of
+/// its transaction.
+///
+/// # Panics
+///
+/// Panics if `bytes` does not start with a record from [`encode`].
 pub fn seal(bytes: &mut [u8], last: bool) {
     let len = u32_at(bytes, LENGTH) as usize;
     if last {
@@ -139,29 +154,38 @@ pub fn seal(bytes: &mut [u8], last: bool) {
     bytes[CRC..CRC + 4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// A record in memory.
+/// A borrowed record whose bytes are known to be valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
     bytes: &'a [u8],
 }
 
-/// Why bytes are not a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why [`Record::parse`] rejected its input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// The length does not fit the bytes given.
+    /// The length field is smaller than the header or larger than the input.
+    #[error("invalid record length")]
     Length,
-    /// The checksum does not match.
+    /// The checksum does not match the contents.
+    #[error("checksum mismatch")]
     Checksum,
-    /// A flag this version does not know.
+    /// A flag is set that this version of Kontiki does not know.
+    #[error("unknown record flags")]
     Flags,
-    /// It names a version after itself as one before; following it might never end.
+    /// The `prev` or `jump` pointer does not lead to an older record, so following it might never terminate.
+    #[error("a pointer to an older version leads to a record that is not older")]
     Links,
-    /// The checksum is right, but what it covers is not a KeyValue as we write it.
+    /// The checksum is correct, but the payload is not a canonically encoded `KeyValue`.
+    #[error("malformed KeyValue")]
     Message,
 }
 
 impl<'a> Record<'a> {
-    /// Checks the record at the start of `bytes`, which come from a disk.
+    /// Parses and validates the record at the start of `bytes`. Use this for data from a disk or a peer.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CorruptRecord`] that names the first check that failed.
     pub fn parse(bytes: &'a [u8]) -> Result<Record<'a>, Damage> {
         if bytes.len() < HEADER {
             return Err(Damage::Length);
@@ -186,76 +210,81 @@ impl<'a> Record<'a> {
         Ok(record)
     }
 
-    /// The record at the start of `bytes`, which this process wrote or checked before.
+    /// Wraps the record at the start of `bytes` without validation. This process must have written or
+    /// validated it before.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `bytes` is shorter than the record's length field says.
     pub fn trusted(bytes: &'a [u8]) -> Record<'a> {
         let len = u32_at(bytes, LENGTH) as usize;
         debug_assert!((HEADER..=bytes.len()).contains(&len), "record length {len} in {} bytes", bytes.len());
         Record { bytes: &bytes[..len] }
     }
 
-    /// The whole record, header included.
+    /// Returns the bytes of the record, including the header and excluding padding.
     pub fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
 
-    /// Bytes up to where the next record may start.
+    /// Returns the length of the record including the padding up to the next record, in bytes.
     pub fn padded_len(&self) -> usize {
         self.bytes.len().next_multiple_of(ALIGN)
     }
 
-    /// Its sequence number.
+    /// Returns the record's sequence number.
     pub fn seq(&self) -> Seq {
         Seq(u64_at(self.bytes, SEQ))
     }
 
-    /// The key's previous version.
+    /// Returns the sequence number of the key's previous record, if it had one.
     pub fn prev(&self) -> Option<Seq> {
         pointer(u64_at(self.bytes, PREV))
     }
 
-    /// A much older version of the key.
+    /// Returns the jump pointer, which leads to an older record of the same key and may skip many versions.
     pub fn jump(&self) -> Option<Seq> {
         pointer(u64_at(self.bytes, JUMP))
     }
 
-    /// Main revision.
+    /// Returns the main revision of the transaction that wrote the record.
     pub fn main(&self) -> Revision {
         Revision(u64_at(self.bytes, MAIN) as i64)
     }
 
-    /// Sub revision.
+    /// Returns the sub revision, which is the record's position in its transaction.
     pub fn sub(&self) -> u32 {
         u32_at(self.bytes, SUB)
     }
 
-    /// Whether it ends a generation.
+    /// Returns whether the record deletes its key.
     pub fn is_tombstone(&self) -> bool {
         u32_at(self.bytes, FLAGS) & TOMBSTONE != 0
     }
 
-    /// Whether it opens its transaction.
+    /// Returns whether the record is the first of its transaction.
     pub fn is_first(&self) -> bool {
         u32_at(self.bytes, FLAGS) & FIRST != 0
     }
 
-    /// Whether it closes its transaction.
+    /// Returns whether the record is the last of its transaction.
     pub fn is_last(&self) -> bool {
         u32_at(self.bytes, FLAGS) & LAST != 0
     }
 
-    /// The mvccpb.KeyValue message.
+    /// Returns the encoded `mvccpb.KeyValue`.
     pub fn wire(&self) -> &'a [u8] {
         &self.bytes[HEADER..]
     }
 
-    /// The key, without reading what follows it.
+    /// Returns the key without decoding the other fields.
     pub fn key(&self) -> &'a [u8] {
-        wire::key_of(self.wire()).expect("a checked record holds the message we encoded")
+        wire::key_of(self.wire()).expect("a validated record contains a canonical KeyValue")
     }
 
-    /// The fields of the wire form.
+    /// Decodes all fields of the `KeyValue`.
     pub fn fields(&self) -> wire::KeyValue<'a> {
-        wire::KeyValue::parse(self.wire()).expect("a checked record holds the message we encoded")
+        wire::KeyValue::parse(self.wire()).expect("a validated record contains a canonical KeyValue")
     }
 }
 
@@ -286,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_put_comes_back_as_it_was_written() {
+    fn put_record_round_trips() {
         let mut bytes = Vec::new();
         encode(&mut bytes, Seq(9), Some(Seq(1)), &put(b"key", b"value"));
         seal(&mut bytes, true);
@@ -301,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_carries_key_and_revision_alone() {
+    fn tombstone_contains_only_key_and_revision() {
         let mut bytes = Vec::new();
         let delete = NewRecord { change: Change::Delete, sub: 4, prev: None, ..put(b"k", b"") };
         encode(&mut bytes, Seq(1), None, &delete);
@@ -313,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn every_bit_flip_and_truncation_is_detected() {
         let mut bytes = Vec::new();
         encode(&mut bytes, Seq(9), None, &put(b"key", b"value"));
         seal(&mut bytes, true);
@@ -321,15 +350,15 @@ mod tests {
         for bit in 0..len * 8 {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Record::parse(&damaged).is_err(), "bit {bit} flipped unnoticed");
+            assert!(Record::parse(&damaged).is_err(), "flipping bit {bit} was not detected");
         }
         for cut in 0..len {
-            assert!(Record::parse(&bytes[..cut]).is_err(), "cut to {cut} bytes unnoticed");
+            assert!(Record::parse(&bytes[..cut]).is_err(), "truncation to {cut} bytes was not detected");
         }
     }
 
     #[test]
-    fn nonsense_under_a_right_checksum_is_damage() {
+    fn malformed_record_with_valid_checksum_is_rejected() {
         let check = |change: &dyn Fn(&mut [u8]), expected: Damage| {
             let mut bytes = Vec::new();
             encode(&mut bytes, Seq(9), Some(Seq(1)), &put(b"key", b"value"));

@@ -1,4 +1,7 @@
-//! What can be read of the history: by the state core, which writes it, and by other cores, which follow (`follow`).
+//! Record lookup by sequence number and by revision.
+//!
+//! The replica thread reads through the [`Records`] inside its `History`. Each frontend thread has its own
+//! copy, which the `delta` module keeps up to date.
 
 use super::chunk::Active;
 use super::cold::ColdRecords;
@@ -8,7 +11,7 @@ use crate::mvcc::Cold;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 
-/// All versions not yet reclaimed, as one core sees them.
+/// One thread's read-only view of all records that have not been reclaimed.
 #[derive(Debug)]
 pub struct Records {
     pub(super) finished: Directory,
@@ -19,7 +22,7 @@ pub struct Records {
 }
 
 impl Default for Records {
-    /// None yet.
+    /// Creates an empty history.
     fn default() -> Records {
         Records {
             finished: Directory::default(),
@@ -32,12 +35,16 @@ impl Default for Records {
 }
 
 impl Records {
-    /// Sequence number of the last record; 0 if there is none.
+    /// Returns the sequence number of the last record, or 0 if the history is empty.
     pub fn last_seq(&self) -> Seq {
         self.last_seq
     }
 
-    /// The record, or `None` if it was reclaimed or never written.
+    /// Returns record `seq`, or `None` if it was reclaimed or has not been written.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss::Record`] if the record is not in memory.
     pub fn record(&self, seq: Seq) -> Result<Option<Record<'_>>, Cold> {
         if let Some(active) = &self.active
             && seq >= active.table().first_seq()
@@ -48,24 +55,32 @@ impl Records {
         slot.reads.count();
         let row = slot.table.as_ref().map(|table| table.find(seq));
         match (row, &slot.bytes) {
-            // Even if it is in memory still.
+            // The table shows that the record was reclaimed. A copy that is still in the cold cache is
+            // ignored.
             (Some(None), _) => Ok(None),
             (Some(Some(row)), Some(bytes)) => Ok(Some(Record::trusted(&bytes[row.offset as usize..]))),
             _ if let Some(bytes) = self.cold.record(seq) => Ok(Some(Record::trusted(bytes))),
             _ => {
-                // Whoever reads in order may have brought in the whole chunk.
+                // A sequential reader may have loaded the whole chunk.
                 let (table, bytes) = self.cold.chunk(&slot.info).ok_or(Cold::Record(seq))?;
                 Ok(table.find(seq).map(|row| Record::trusted(&bytes[row.offset as usize..])))
             }
         }
     }
 
-    /// Bytes to be read for a cold record, once its chunk's table is in memory.
+    /// Returns the number of bytes to read from disk for record `seq`, or `None` if its chunk's table is not
+    /// loaded or lacks it.
     pub fn cold_len(&self, seq: Seq) -> Option<usize> {
         self.finished.of_seq(seq)?.extent(seq).map(|(_, len)| len)
     }
 
-    /// Last record of the newest revision at or below `revision`; `Seq(0)` if there is none.
+    /// Returns the sequence number of the last record at or before `revision`, or `Seq(0)` if there is none.
+    ///
+    /// The result is a boundary for comparisons. The record with that number may have been reclaimed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss::Table`] if the table of the chunk that contains the revision is not in memory.
     pub fn last_seq_at(&self, revision: Revision) -> Result<Seq, Cold> {
         if revision >= self.last_main {
             return Ok(self.last_seq);
@@ -78,15 +93,19 @@ impl Records {
             return Ok(slot.info.last_seq);
         }
         let table = slot.table.as_ref().ok_or(Cold::Table(slot.info.first_seq))?;
-        // Without one, what the chunk stands for at the revision was reclaimed.
+        // If the table has no such row, reclaim has dropped all records of this chunk up to the revision.
         Ok(table.last_at(revision).unwrap_or(Seq(slot.info.first_seq.0 - 1)))
     }
 
-    /// The newest version at or before record `last` in the chain that ends at `newest`; `None` if the key was not
-    /// there yet, or if that version was reclaimed.
+    /// Returns the version of a key that was current when record `last` was written. `newest` is the key's
+    /// newest record.
     ///
-    /// A jump is taken only if it leads to a record still newer than `last`, so that it never passes the version
-    /// that is looked for.
+    /// Returns `None` if the key had no record yet, or if that version was reclaimed. The result may be a
+    /// tombstone.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss::Record`] if the version, or a record on the way to it, is not in memory.
     pub fn version_at(&self, newest: Seq, last: Seq) -> Result<Option<Record<'_>>, Cold> {
         match self.seq_at(newest, last)? {
             Some(seq) => self.record(seq),
@@ -94,8 +113,16 @@ impl Records {
         }
     }
 
-    /// Like [`Records::version_at`], but reads only records newer than `last`: the version that is found may be cold, or
-    /// reclaimed.
+    /// Returns the sequence number of the version that [`Records::version_at`] would return, without reading
+    /// that version.
+    ///
+    /// Only records newer than `last` are read, so the result may be cold or already reclaimed. A jump
+    /// pointer is followed only if its target is still newer than `last`, so the search never skips the
+    /// version that it is looking for.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss::Record`] if a record on the way is not in memory.
     pub fn seq_at(&self, newest: Seq, last: Seq) -> Result<Option<Seq>, Cold> {
         let mut at = newest;
         while at > last {
@@ -109,7 +136,7 @@ impl Records {
         Ok(Some(at))
     }
 
-    /// Finished chunks with their places, ascending.
+    /// Iterates over the descriptions of all finished chunks in ascending order.
     pub fn chunks(&self) -> impl Iterator<Item = &ChunkInfo> {
         self.finished.iter().map(|slot| &slot.info)
     }

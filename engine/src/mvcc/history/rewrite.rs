@@ -1,7 +1,9 @@
-//! What reclaim asks of the history: records in order, counts of dead ones, and chunks in the place of others.
+//! The history operations that reclaim uses: reading records in order, counting obsolete records, and
+//! replacing chunks.
 //!
-//! Nothing here decides what is dead; `mvcc::reclaim` does. A chunk that is moved keeps the numbers of its records, so
-//! that nothing which points to them changes; it goes to a file of its own stream, behind what was moved before.
+//! This module does not decide which records are obsolete; `mvcc::reclaim` does. Records keep their sequence
+//! numbers when a chunk is rewritten, so the index and the version chains need no update. Rewritten chunks
+//! are appended to their own segment files, separate from those that receive new writes.
 
 use std::sync::Arc;
 
@@ -11,27 +13,28 @@ use super::chunk::{Packed, Table};
 use super::delta::News;
 use super::directory::{ChunkInfo, Slot};
 use super::record::Record;
-use super::{History, OpenError, Records, table_of};
+use super::{History, OpenError, Records, corrupt_record_message, table_of};
 use crate::mvcc::Cold;
 use crate::types::{Revision, Seq};
 
-/// An unfinished chunk that is shorter than this part of an ordinary one is left alone: dead records in it cost little.
+/// The active chunk is finished early only if it has reached the chunk size divided by this. Obsolete records
+/// in a smaller chunk waste little space.
 const CLOSED_PART: usize = 8;
 
-/// The state of moving.
+/// The history's bookkeeping for reclaim.
 #[derive(Debug, Default)]
 pub struct Moves {
-    /// File and offset where the next moved chunk goes, once there was one.
+    /// Segment number and offset for the next rewritten chunk. `None` until the first rewrite after startup.
     place: Option<(u64, u64)>,
-    /// Files without chunks, to be removed when nobody reads them any more.
+    /// Segments that no checkpoint references. They are deleted as soon as no read of them is in flight.
     leaving: Vec<u64>,
-    /// Dead records of the active chunk.
+    /// Number of obsolete records in the active chunk.
     pub active_dead: u32,
-    /// Bytes of dead records in finished chunks.
+    /// Estimated bytes of obsolete records in all finished chunks.
     dead_bytes: u64,
 }
 
-/// A chunk in memory because reclaim asked for it.
+/// A chunk that was loaded from disk for reclaim. Its table is validated, but its records are not.
 #[derive(Debug)]
 pub struct Loaded {
     first: Seq,
@@ -39,18 +42,18 @@ pub struct Loaded {
     table: Arc<Table>,
 }
 
-/// What the dead scan needs of a record.
+/// The fields of a record that the scan for obsolete records needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// Its number.
+    /// The record's sequence number.
     pub seq: Seq,
-    /// Its revision.
+    /// The record's main revision.
     pub main: Revision,
-    /// The key's version before it.
+    /// The key's previous record, if it had one.
     pub prev: Option<Seq>,
-    /// The key, if it ends a generation.
+    /// The key if the record is a tombstone, and `None` otherwise.
     pub tombstone: Option<Vec<u8>>,
-    /// Whether it opens one.
+    /// Whether the record creates its key, which means that its version is 1.
     pub creates: bool,
 }
 
@@ -67,20 +70,26 @@ impl Seen {
     }
 }
 
-/// A chunk whose records are read one after the other.
+/// Reads the records of one finished chunk in order. It shares the chunk's bytes, so eviction does not affect
+/// it.
 #[derive(Debug)]
 pub struct Source {
-    /// Where it is, and what it stands for.
+    /// The chunk's range and location.
     pub info: ChunkInfo,
     bytes: Bytes,
     table: Arc<Table>,
     next: usize,
-    /// Its bytes come from the disk and were not looked at.
+    /// Whether the bytes were loaded from disk, so that each record must be validated when it is read.
     unchecked: bool,
 }
 
 impl Source {
-    /// The next record; [`Source::pass`] goes on to the one behind it.
+    /// Returns the current record, or `None` at the end of the chunk. [`ChunkReader::advance`] moves to the
+    /// next one.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss::Corrupt`] if the record fails validation.
     pub fn record(&self) -> Result<Option<Record<'_>>, Cold> {
         let Some((seq, _, offset)) = self.table.row(self.next) else { return Ok(None) };
         let bytes = self.bytes.get(offset..).unwrap_or_default();
@@ -89,45 +98,52 @@ impl Source {
         }
         match Record::parse(bytes) {
             Ok(record) if record.seq() == seq => Ok(Some(record)),
-            other => Err(Cold::Damaged(format!(
-                "{} at offset {}: record {seq} of the chunk there is {other:?}",
-                self.info.file(),
-                self.info.offset
-            ))),
+            other => Err(Cold::Damaged(corrupt_record_message(&self.info, seq, other))),
         }
     }
 
-    /// Goes on to the next record.
+    /// Moves to the next record.
     pub fn pass(&mut self) {
         self.next += 1;
     }
 }
 
 impl History {
-    /// A finished chunk is listed.
+    /// Adds a finished chunk to the size counters and the segment table.
     pub(super) fn list(&mut self, info: ChunkInfo) {
         self.finished_bytes += u64::from(info.region);
         self.moves.dead_bytes += info.dead_bytes();
         self.shelf.add(&info);
     }
 
-    /// Bytes that dead records take in finished chunks, as far as they are marked.
+    /// Returns the estimated bytes of the records in finished chunks that reclaim has counted as obsolete so
+    /// far.
     pub fn dead_bytes(&self) -> u64 {
         self.moves.dead_bytes
     }
 
-    /// Dead records of the unfinished chunk, which has no row: the reclaim row of a checkpoint keeps them.
+    /// Returns the number of obsolete records in the active chunk.
+    ///
+    /// The active chunk has no row in the index, so a checkpoint stores this count in reclaim's own row.
     pub fn active_dead(&self) -> u32 {
         self.moves.active_dead
     }
 
-    /// Sets what [`History::active_dead`] was at the checkpoint that was opened.
+    /// Restores [`History::active_obsolete`] from the checkpoint that was opened.
     pub fn set_active_dead(&mut self, dead: u32) {
         self.moves.active_dead = dead;
     }
 
-    /// Up to `max` records from `next` to `last`, both included, with the number from which to go on; a scan ends at the
-    /// end of a chunk.
+    /// Summarizes up to `max` records in `next..=last`, and returns them with the sequence number to continue
+    /// from.
+    ///
+    /// One call never goes past the end of a chunk, so it may return fewer records, or none, before the range
+    /// is exhausted.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss::Chunk`] if the chunk is not in memory, and [`CacheMiss::Corrupt`] if a record
+    /// fails validation.
     pub fn scan(&self, next: Seq, last: Seq, max: usize) -> Result<(Vec<Seen>, Seq), Cold> {
         let mut seen = Vec::new();
         let over = Seq(last.0 + 1);
@@ -139,7 +155,7 @@ impl History {
                 if seq > last || seen.len() == max {
                     return Ok((seen, seq.min(over)));
                 }
-                let row = active.table().find(seq).expect("its own row");
+                let row = active.table().find(seq).expect("the sequence number came from this table");
                 seen.push(Seen::of(&active.record(row)));
             }
             return Ok((seen, over));
@@ -161,9 +177,18 @@ impl History {
         Ok((seen, Seq(slot.info.last_seq.0 + 1).min(over)))
     }
 
-    /// The finished chunk that begins with `first`, to be read from its beginning.
+    /// Returns a reader at the start of the finished chunk that starts at `first`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss::Chunk`] if the chunk is not in memory.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no finished chunk covers `first`.
     pub fn source(&self, first: Seq) -> Result<Source, Cold> {
-        let slot = self.records.finished.of_seq(first).expect("a chunk that reclaim reads is listed");
+        let slot =
+            self.records.finished.of_seq(first).expect("a chunk that reclaim reads is in the directory");
         let source = |bytes: &Bytes, table: &Arc<Table>, unchecked| Source {
             info: slot.info,
             bytes: bytes.clone(),
@@ -179,14 +204,17 @@ impl History {
     }
 
     pub(super) fn install_chunk(&mut self, first: Seq, bytes: Bytes) -> Result<(), OpenError> {
-        let slot = self.records.finished.of_seq(first).expect("its place was compared");
+        let slot = self.records.finished.of_seq(first).expect("the caller checked the chunk's location");
         let tail = bytes.len() - Table::tail_len(slot.info.records);
         let table = Arc::new(table_of(&slot.info, &bytes[tail..])?);
         self.loaded = Some(Loaded { first: slot.info.first_seq, bytes, table });
         Ok(())
     }
 
-    /// A record is dead. Returns the chunk whose row has changed by it, if it is in a finished one.
+    /// Counts record `seq` as obsolete.
+    ///
+    /// If the record is in a finished chunk, returns that chunk's first sequence number, because its index
+    /// row must be updated.
     pub fn mark_dead(&mut self, seq: Seq) -> Option<Seq> {
         if let Some(active) = &self.records.active
             && seq >= active.table().first_seq()
@@ -196,33 +224,35 @@ impl History {
         }
         let slot = self.records.finished.of_seq_mut(seq)?;
         self.moves.dead_bytes -= slot.info.dead_bytes();
-        // More dead records than records cannot be; a count that is wrong must not spread.
+        // Clamp the count, so that a counting error cannot produce an invalid row.
         slot.info.dead = (slot.info.dead + 1).min(slot.info.records);
         self.moves.dead_bytes += slot.info.dead_bytes();
         Some(slot.info.first_seq)
     }
 
-    /// Bytes of an ordinary chunk.
+    /// Returns the configured chunk size, in bytes.
     pub fn chunk_bytes(&self) -> usize {
         self.config.chunk_bytes
     }
 
-    /// The chunk that begins with `first`.
+    /// Returns the finished chunk that starts exactly at `first`.
     pub fn chunk(&self, first: Seq) -> Option<&ChunkInfo> {
         self.records.finished.of_seq(first).map(|slot| &slot.info).filter(|info| info.first_seq == first)
     }
 
-    /// The chunk behind the one that begins with `first`.
+    /// Returns the finished chunk that follows the one that starts at `first`.
     pub fn chunk_after(&self, first: Seq) -> Option<&ChunkInfo> {
         self.records.finished.after(first).map(|slot| &slot.info)
     }
 
-    /// Finishes the unfinished chunk if half of its records are dead and it is long enough to care, so that it may be
-    /// moved as well. Returns its first record. Not inside a transaction.
+    /// Finishes the active chunk early so that reclaim can rewrite it, and returns its first sequence number.
+    ///
+    /// Does nothing and returns `None` unless at least half of the chunk's records are obsolete, the chunk is
+    /// at least one eighth full, and no transaction is open.
     pub fn close_dead(&mut self) -> Option<Seq> {
         let active = self.records.active.as_ref()?;
         let is_dead = u64::from(self.moves.active_dead) * 2 >= u64::from(active.records());
-        if self.open || !is_dead || active.filled() * CLOSED_PART < self.config.chunk_bytes {
+        if self.in_transaction || !is_dead || active.filled() * CLOSED_PART < self.config.chunk_bytes {
             return None;
         }
         let first = active.table().first_seq();
@@ -230,37 +260,46 @@ impl History {
         Some(first)
     }
 
-    /// Whether the chunk that begins with `first` is still on its way into its file.
+    /// Returns whether the chunk that starts at `first` is finished but its write has not completed.
     pub fn is_unwritten(&self, first: Seq) -> bool {
         self.records.finished.of_seq(first).is_some_and(|slot| slot.info.first_seq == first && !slot.written)
     }
 
-    /// Chunks that may be moved: those that are wholly in their files.
+    /// Iterates over the chunks that may be rewritten, which are those whose write has completed.
     pub fn movable(&self) -> impl Iterator<Item = &ChunkInfo> {
         self.records.finished.iter().filter(|slot| slot.written).map(|slot| &slot.info)
     }
 
-    /// Files whose chunks take less than half of them, but for those that are appended to.
+    /// Iterates over the segments that are less than half used, except those that are still being appended
+    /// to.
     pub fn sparse_files(&self) -> impl Iterator<Item = u64> + '_ {
         let sparse = self.shelf.uses().filter(|(_, using)| using.bytes * 2 < using.end);
         sparse.map(|(segment, _)| segment).filter(|segment| !self.is_appended(*segment))
     }
 
-    /// Whether a file is appended to, by writes or by reclaim.
+    /// Returns whether new or rewritten chunks are currently appended to `segment`.
     pub fn is_appended(&self, segment: u64) -> bool {
         segment == self.segment || self.moves.place.is_some_and(|(place, _)| place == segment)
     }
 
-    /// Puts `packed` in the place of the chunks that begin with `first` to `last`, or nothing if it is empty, and
-    /// queues its write. Returns its row.
+    /// Replaces the chunks whose first sequence numbers are in `first..=last` with `packed`, and queues its
+    /// write.
+    ///
+    /// Returns the description of the new chunk. If `packed` is empty, the old chunks are only removed and
+    /// the result is `None`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `first` or `last` is not the start of a finished chunk, or if one of the chunks has not been
+    /// written yet.
     pub fn replace(&mut self, first: Seq, last: Seq, packed: Packed) -> Option<ChunkInfo> {
-        let begins = self.chunk(first).copied().expect("a chunk that was moved is listed");
-        let ends = self.chunk(last).copied().expect("a chunk that was moved is listed");
+        let begins = self.chunk(first).copied().expect("a rewritten chunk is in the directory");
+        let ends = self.chunk(last).copied().expect("a rewritten chunk is in the directory");
         let slot = (packed.records() > 0).then(|| self.place_moved(begins, ends, packed));
         let info = slot.as_ref().map(|slot| slot.info);
         self.tell(|| News::Moved { first, last, by: slot.clone() });
         for old in self.records.finished.replace(first, last, slot) {
-            assert!(old.written, "{:?} was moved before it was written", old.info);
+            assert!(old.written, "{:?} was rewritten before its first write completed", old.info);
             self.finished_bytes -= u64::from(old.info.region);
             self.moves.dead_bytes -= old.info.dead_bytes();
             old.bytes.into_iter().for_each(|bytes| self.spare.recycle(bytes));
@@ -275,6 +314,8 @@ impl History {
         info
     }
 
+    /// Assigns a location to `packed`, which covers the chunks from `first_info` to `last_info`, and queues
+    /// its write.
     fn place_moved(&mut self, begins: ChunkInfo, ends: ChunkInfo, packed: Packed) -> Slot {
         let (region, records) = (packed.region() as u64, packed.records());
         let fits = |place: &(u64, u64)| place.1 + region <= self.config.segment_bytes;
@@ -306,57 +347,65 @@ impl History {
         Slot::unwritten(info, table, bytes)
     }
 
-    /// Files that the next checkpoint lets go.
+    /// Returns the segments that have become empty since the last checkpoint was pinned. The next checkpoint
+    /// releases them.
     pub fn vacated(&self) -> &[u64] {
         self.shelf.vacated()
     }
 
-    /// Whether the disk has no room for what is to be written; it waits for [`History::retry_space`].
+    /// Returns whether writes are blocked because the disk is full. They resume after
+    /// [`History::retry_writes`].
     pub fn is_full(&self) -> bool {
         self.flush.is_full()
     }
 
-    /// There may be room now.
+    /// Retries the writes that failed because the disk was full.
     pub fn retry_space(&mut self) {
         self.flush.retry();
     }
 
-    /// Whether no write is under way.
+    /// Returns whether no write is in flight or ready to start.
     pub fn is_idle(&self) -> bool {
         self.flush.is_idle()
     }
 
-    /// Bytes that wait to be written.
+    /// Returns the number of bytes in writes that have not started.
     pub fn queued_bytes(&self) -> usize {
         self.flush.queued_bytes()
     }
 
-    /// Those, and the ones that are being written.
+    /// Returns the number of bytes in writes that are queued or in flight.
     pub fn unwritten_bytes(&self) -> usize {
         self.flush.unwritten_bytes()
     }
 
-    /// Whether files wait for checkpoints.
+    /// Returns whether empty segments are waiting for a checkpoint before they can be deleted.
     pub fn waits_for_checkpoint(&self) -> bool {
         self.shelf.is_waiting()
     }
 
-    /// Whether files wait for checkpoints, or for their readers.
+    /// Returns whether empty segments are waiting for a checkpoint, or for reads to complete, before they can
+    /// be deleted.
     pub fn is_releasing(&self) -> bool {
         self.shelf.is_waiting() || !self.moves.leaving.is_empty()
     }
 
-    /// A checkpoint was pinned, and lists [`History::vacated`].
+    /// Reports that a checkpoint was pinned and has recorded [`History::vacated`] as its released segments.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an earlier checkpoint that released segments is not durable yet.
     pub fn on_checkpoint_pinned(&mut self) {
         self.shelf.on_pinned();
     }
 
-    /// That checkpoint is durable.
+    /// Reports that the pinned checkpoint is durable, which allows the segments released by the previous one
+    /// to be deleted.
     pub fn on_checkpoint_durable(&mut self) {
         self.moves.leaving.extend(self.shelf.on_durable());
     }
 
-    /// Queues the end of files that left and that nobody reads.
+    /// Queues the deletion of the unreferenced segments that have no read in flight.
     pub(super) fn remove_unread(&mut self) {
         let History { moves, records: Records { cold, .. }, flush, .. } = self;
         moves.leaving.retain(|&segment| {

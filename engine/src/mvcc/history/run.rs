@@ -1,7 +1,8 @@
-//! Records in order, a chunk at a time: what hashes and snapshots read, who pass the whole history once.
+//! Sequential reading of the history, one chunk at a time, for hashes, snapshots and watchers.
 //!
-//! A chunk that left memory is read whole, and the next few with it, so that the disk works at depth; what comes
-//! back is kept apart from the records that single reads brought in, and for a short while only.
+//! A cold chunk is loaded as a whole, and the next few chunks are loaded with it to keep several disk reads
+//! in flight. These chunks go to a small cache of their own, so that a pass over the whole history does not
+//! evict the records that point reads have loaded.
 
 use std::sync::Arc;
 
@@ -12,19 +13,20 @@ use super::cold::Wanted;
 use super::directory::{ChunkInfo, Slot};
 use super::record::Record;
 use super::records::Records;
-use super::{History, OpenError, table_of};
+use super::{History, OpenError, corrupt_record_message, table_of};
 use crate::mvcc::Cold;
 use crate::types::Seq;
 
-/// Chunks read ahead.
+/// Number of chunks that are read ahead after a cold one.
 const AHEAD: usize = 3;
 
-/// Records of one chunk, in order.
+/// An iterator over consecutive records of one chunk.
 #[derive(Debug)]
 pub struct Run<'a> {
     bytes: &'a [u8],
     rows: std::slice::Iter<'a, Row>,
-    /// Where to go on: behind the last record that the chunk stands for.
+    /// The sequence number at which the next run starts, which is one past the last number that this chunk
+    /// covers.
     pub behind: Seq,
 }
 
@@ -37,7 +39,14 @@ impl<'a> Iterator for Run<'a> {
 }
 
 impl Records {
-    /// Records from `from` to the end of their chunk, perhaps none; `None` behind the last record.
+    /// Returns the records from `from` to the end of their chunk, or `None` if `from` is past the end of the
+    /// history.
+    ///
+    /// The run is empty if all of those records have been reclaimed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss::Run`] if the chunk is not in memory.
     pub fn run(&self, from: Seq) -> Result<Option<Run<'_>>, Cold> {
         let Some(slot) = self.finished.from_seq(from).first() else {
             let active = self.active.as_ref().filter(|active| active.table().last_seq() >= from);
@@ -55,7 +64,7 @@ impl Records {
 }
 
 impl History {
-    /// Asks for the chunks behind one that was found cold, if they are too.
+    /// Requests the cold chunks among the `READ_AHEAD_CHUNKS` that follow the chunk that starts at `first`.
     pub(super) fn fetch_run_behind(&mut self, first: Seq) {
         let slots = self.records.finished.from_seq(first).iter().skip(1).take(AHEAD);
         for slot in slots.filter(|slot| slot.bytes.is_none()) {
@@ -65,8 +74,10 @@ impl History {
         }
     }
 
+    /// Validates a chunk that was loaded as a whole, and makes it resident or caches it for sequential
+    /// readers.
     pub(super) fn install_run(&mut self, first: Seq, data: Bytes) -> Result<(), OpenError> {
-        let info = self.records.finished.of_seq(first).expect("a chunk that is read is listed").info;
+        let info = self.records.finished.of_seq(first).expect("a loaded chunk is in the directory").info;
         let table = Arc::new(verify(&info, &data)?);
         if !self.take_back(first, &table, &data) {
             self.records.cold.keep_chunk(info, table, data);
@@ -75,23 +86,24 @@ impl History {
     }
 }
 
-/// The table of a chunk that comes from the disk. Errors: it is damaged, or one of the records is.
+/// Validates the table and every record of a chunk that was read from disk, and returns the table.
 fn verify(info: &ChunkInfo, data: &[u8]) -> Result<Table, OpenError> {
-    let damaged =
-        |what: String| OpenError::Damaged(format!("{} at offset {}: {what}", info.file(), info.offset));
     let tail = data.len() - Table::tail_len(info.records).min(data.len());
     let table = table_of(info, &data[tail..])?;
-    for row in table.rows_from(info.first_seq) {
+    for (position, row) in table.rows_from(info.first_seq).iter().enumerate() {
         let bytes = data.get(row.offset as usize..tail).unwrap_or_default();
         match Record::parse(bytes) {
             Ok(record) if table.find(record.seq()) == Some(row) => {}
-            other => return Err(damaged(format!("the record at {} there is {other:?}", row.offset))),
+            other => {
+                let (seq, ..) = table.row(position).expect("the position came from this table");
+                return Err(OpenError::Damaged(corrupt_record_message(info, seq, other)));
+            }
         }
     }
     Ok(table)
 }
 
-/// The records of a verified chunk, which stands for those up to `last`, from `from` on.
+/// Creates the run that starts at `from` in a validated chunk that covers the sequence numbers up to `last`.
 fn run<'a>(table: &'a Table, bytes: &'a [u8], from: Seq, last: Seq) -> Run<'a> {
     Run { bytes, rows: table.rows_from(from).iter(), behind: Seq(last.0 + 1) }
 }
@@ -103,7 +115,7 @@ mod tests {
 
     use super::*;
 
-    /// Passes the history in chunks, bringing in what is cold.
+    /// Reads the history from `from` on, loading cold chunks as needed, and returns the sequence numbers.
     fn pass(world: &mut World, mut from: Seq) -> Vec<u64> {
         let mut seqs = Vec::new();
         loop {
@@ -121,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn all_records_are_passed_in_order_resident_or_not() {
+    fn runs_return_all_records_in_order_whether_resident_or_cold() {
         for resident_bytes in [0, 1 << 30] {
             let mut world = World::new(1, 1 << 20, 0, resident_bytes);
             let value = vec![b'v'; 5000];

@@ -1,50 +1,53 @@
-//! Which files are in use, and when one that is not may go.
+//! Tracks the space used in each segment file, and decides when an empty one can be deleted.
 //!
-//! A file is *vacated* when the last chunk in it was moved or dropped and nothing is appended to it. Checkpoints still
-//! name it: the two that are durable, and one that may be on its way. A crash opens the newest, and rot in its meta page
-//! the one before, so a file is removed when both of the durable ones were pinned after it was vacated:
+//! A segment is *vacated* when its last chunk has been rewritten or dropped and nothing is appended to it any
+//! more. At that point checkpoints may still reference it: the two durable ones, and one that may be in
+//! progress. Recovery opens the newest checkpoint, and falls back to the previous one if the newest meta page
+//! is corrupt. A segment can therefore be deleted only when both durable checkpoints were pinned after it was
+//! vacated:
 //!
 //! ```text
 //!  vacated ─► checkpoint n pinned ─► n durable ─► n+1 durable ─► removed
-//!             (lists it: n-1 has it)
+//!             (n releases it; n-1 still uses it)
 //! ```
-//! Checkpoint n lists what it lets go, so that an opening on n keeps the files that n-1 would need.
+//! Checkpoint n stores the list of segments that it releases, so that a restart from n keeps the files that
+//! n-1 needs.
 
 use std::collections::BTreeMap;
 
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::seeded::{self, Bug};
 
-/// What stands in one file.
+/// The space used in one segment file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Use {
-    /// Chunks.
+    /// Number of chunks in use.
     pub chunks: u32,
-    /// Bytes of them.
+    /// Total size of the chunks in use, in bytes.
     pub bytes: u64,
-    /// End of the last one there ever was.
+    /// The highest offset at which a chunk has ended, including chunks that have been removed since startup.
     pub end: u64,
 }
 
-/// The files of finished chunks.
+/// The segments that hold finished chunks, and the empty segments that are waiting to be deleted.
 #[derive(Debug, Default)]
 pub struct Shelf {
     uses: BTreeMap<u64, Use>,
-    /// Named by the newest pinned checkpoint, and by none after it.
+    /// Segments that became empty after the newest checkpoint was pinned.
     vacated: Vec<u64>,
-    /// Let go by a checkpoint that is pinned and not durable.
+    /// Segments released by the checkpoint that is pinned but not yet durable.
     pinned: Vec<u64>,
-    /// Let go by the durable checkpoint; the one before it has them.
+    /// Segments released by the newest durable checkpoint. The previous checkpoint may still reference them.
     held: Vec<u64>,
 }
 
 impl Shelf {
-    /// The files that an opened checkpoint let go, which the one before it may have.
+    /// Creates the table after a restart. `held` lists the segments that the opened checkpoint released.
     pub fn opened(held: Vec<u64>) -> Shelf {
         Shelf { held, ..Shelf::default() }
     }
 
-    /// A chunk stands in a file.
+    /// Accounts for a new chunk in its segment.
     pub fn add(&mut self, info: &ChunkInfo) {
         let using = self.uses.entry(info.segment).or_default();
         using.chunks += 1;
@@ -52,14 +55,15 @@ impl Shelf {
         using.end = using.end.max(info.offset + u64::from(info.region));
     }
 
-    /// A chunk is not needed any more.
+    /// Accounts for the removal of a chunk that was added before.
     pub fn remove(&mut self, info: &ChunkInfo) {
-        let using = self.uses.get_mut(&info.segment).expect("a chunk's file is known");
+        let using = self.uses.get_mut(&info.segment).expect("the segment of a removed chunk is in the table");
         using.chunks -= 1;
         using.bytes -= u64::from(info.region);
     }
 
-    /// Vacates the file if there is nothing left in it. Not for files that are appended to.
+    /// Marks the segment as vacated if it has no chunks left. The segment must not be one that is still
+    /// appended to.
     pub fn vacate(&mut self, segment: u64) {
         if self.uses.get(&segment).is_some_and(|using| using.chunks == 0) {
             self.uses.remove(&segment);
@@ -67,33 +71,33 @@ impl Shelf {
         }
     }
 
-    /// Files in use, ascending.
+    /// Iterates over the segments in use, in ascending order.
     pub fn uses(&self) -> impl Iterator<Item = (u64, Use)> + '_ {
         self.uses.iter().map(|(segment, using)| (*segment, *using))
     }
 
-    /// Whether a file is in use, or held for the checkpoint before the opened one.
+    /// Returns whether the segment is in use or is held for the previous checkpoint.
     pub fn has(&self, segment: u64) -> bool {
         self.uses.contains_key(&segment) || self.held.contains(&segment)
     }
 
-    /// What the next checkpoint lets go.
+    /// Returns the segments that the next checkpoint will release.
     pub fn vacated(&self) -> &[u64] {
         &self.vacated
     }
 
-    /// Whether files wait for a checkpoint to be pinned or to become durable.
+    /// Returns whether any empty segment is waiting for a checkpoint to be pinned or to become durable.
     pub fn is_waiting(&self) -> bool {
         !(self.vacated.is_empty() && self.pinned.is_empty() && self.held.is_empty())
     }
 
-    /// A checkpoint was pinned, and lists what was vacated.
+    /// Reports that a checkpoint was pinned and has recorded the vacated segments as released.
     pub fn on_pinned(&mut self) {
-        assert!(self.pinned.is_empty(), "two checkpoints at a time");
+        assert!(self.pinned.is_empty(), "the previous checkpoint is not durable yet");
         self.pinned = std::mem::take(&mut self.vacated);
     }
 
-    /// That checkpoint is durable. Returns the files that may be removed.
+    /// Reports that the pinned checkpoint is durable, and returns the segments that may now be deleted.
     pub fn on_durable(&mut self) -> Vec<u64> {
         let let_go = std::mem::take(&mut self.pinned);
         if seeded::is(Bug::RemoveFileEarly) {
@@ -123,23 +127,23 @@ mod tests {
     }
 
     #[test]
-    fn a_file_goes_when_both_durable_checkpoints_were_pinned_after_it_was_vacated() {
+    fn segment_is_deleted_once_two_later_checkpoints_are_durable() {
         let mut shelf = Shelf::default();
         [info(1, 0), info(1, 4096), info(2, 0)].iter().for_each(|info| shelf.add(info));
         assert_eq!(shelf.uses().next(), Some((1, Use { chunks: 2, bytes: 8192, end: 8192 })));
         shelf.remove(&info(1, 4096));
         shelf.vacate(1);
-        assert!(!shelf.is_waiting(), "a chunk is left in it");
+        assert!(!shelf.is_waiting(), "the segment still holds a chunk");
         assert_eq!(shelf.uses().next(), Some((1, Use { chunks: 1, bytes: 4096, end: 8192 })));
         shelf.remove(&info(1, 0));
         shelf.vacate(1);
         assert_eq!(shelf.vacated(), [1]);
         shelf.on_pinned();
         assert_eq!(shelf.vacated(), []);
-        // Vacated while the checkpoint runs: the next one lets it go.
+        // A segment that is vacated during a checkpoint is released by the next checkpoint.
         shelf.remove(&info(2, 0));
         shelf.vacate(2);
-        assert_eq!(shelf.on_durable(), [], "the one before it has the file");
+        assert_eq!(shelf.on_durable(), [], "the previous checkpoint still references the segment");
         shelf.on_pinned();
         assert_eq!(shelf.on_durable(), [1]);
         shelf.on_pinned();
@@ -148,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn an_opening_keeps_what_the_older_checkpoint_would_need() {
+    fn restart_holds_segments_of_the_previous_checkpoint() {
         let mut shelf = Shelf::opened(vec![7]);
         assert!(shelf.is_waiting());
         shelf.on_pinned();

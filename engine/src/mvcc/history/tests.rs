@@ -1,11 +1,12 @@
-//! The history as a whole: against a plain vector of versions, through eviction, cold reads and reopening.
+//! Tests of the whole history. They compare it with a list of the versions written, across eviction, loading
+//! and reopening.
 
 use std::collections::BTreeMap;
 
 use super::*;
 use crate::types::LeaseId;
 
-/// A disk that keeps files in memory and carries everything out at once.
+/// An in-memory disk that completes every operation immediately.
 #[derive(Default)]
 struct Files(BTreeMap<FileName, Vec<u8>>);
 
@@ -37,12 +38,14 @@ impl Disk for Files {
     }
 }
 
+/// Performs all pending disk operations.
 fn drive(history: &mut History, files: &mut Files) {
     while let Some((token, op)) = history.poll_disk() {
         history.on_completed(token, files.run(op)).unwrap();
     }
 }
 
+/// Retries `read`, loading the data that it misses, until it succeeds.
 fn warm<T>(history: &mut History, files: &mut Files, read: impl Fn(&History) -> Result<T, Cold>) -> T {
     for _ in 0..10_000 {
         match read(history) {
@@ -51,12 +54,13 @@ fn warm<T>(history: &mut History, files: &mut Files, read: impl Fn(&History) -> 
         }
         drive(history, files);
     }
-    panic!("still cold after 10,000 reads");
+    panic!("the read still misses after 10,000 loads");
 }
 
 const SMALL: Config = Config { segment_bytes: 1 << 20, chunk_bytes: 256 << 10, resident_bytes: 512 << 10 };
 
-/// Writes `count` versions of one key, every tenth of them a delete, with a bystander key between.
+/// Writes `count` versions of one key and returns their sequence numbers. Every tenth version is a tombstone.
+/// Each transaction also writes a second key.
 fn write_versions(history: &mut History, count: u64, value_len: usize) -> Vec<Seq> {
     let value = vec![b'v'; value_len];
     let (mut prev, mut version, mut seqs) = (None, 0, Vec::new());
@@ -94,7 +98,7 @@ fn check_versions(history: &mut History, files: &mut Files, seqs: &[Seq], step: 
 }
 
 #[test]
-fn every_old_version_is_found_resident_and_cold() {
+fn every_old_version_is_found_whether_resident_or_cold() {
     let (mut history, mut files) = (History::new(SMALL), Files::default());
     let seqs = write_versions(&mut history, 3_000, 600);
     check_versions(&mut history, &mut files, &seqs, 7);
@@ -102,12 +106,12 @@ fn every_old_version_is_found_resident_and_cold() {
     let resident: usize =
         history.records.finished.iter().filter_map(|s| s.bytes.as_ref()).map(Bytes::len).sum();
     assert!(resident <= SMALL.resident_bytes, "{resident} bytes resident");
-    assert!(files.0.len() >= 3, "several files were begun");
+    assert!(files.0.len() >= 3, "the history spans several segments");
     check_versions(&mut history, &mut files, &seqs, 7);
 }
 
 #[test]
-fn a_checkpoint_is_opened_where_it_ended() {
+fn reopened_history_ends_at_the_checkpoint() {
     let (mut history, mut files) = (History::new(SMALL), Files::default());
     let mut rows = Vec::new();
     let mut seqs = Vec::new();
@@ -117,7 +121,7 @@ fn a_checkpoint_is_opened_where_it_ended() {
         rows.extend(history.take_finished().into_iter().map(|first| *history.chunk(first).unwrap()));
         drive(&mut history, &mut files);
         assert!(history.is_stable());
-        // What came after the checkpoint is lost with the process, and replayed at the same places.
+        // These records are lost in the simulated crash. The next round appends at the same offsets.
         write_more(&mut history, seqs.clone(), 11);
         drive(&mut history, &mut files);
         history = History::open(SMALL, rows.clone(), mark, Vec::new(), &mut files).unwrap();
@@ -141,7 +145,7 @@ fn write_more(history: &mut History, mut seqs: Vec<Seq>, count: u64) -> Vec<Seq>
 }
 
 #[test]
-fn values_larger_than_a_chunk_live_among_small_ones() {
+fn value_larger_than_a_chunk_is_read_back_among_small_values() {
     let (mut history, mut files) = (History::new(SMALL), Files::default());
     let mut seqs = write_versions(&mut history, 5, 10);
     seqs = write_more(&mut history, seqs, 3);
@@ -160,7 +164,7 @@ fn values_larger_than_a_chunk_live_among_small_ones() {
 }
 
 #[test]
-fn a_cold_record_brings_its_neighbours() {
+fn loading_a_record_reads_ahead_within_its_chunk() {
     let (mut history, mut files) = (History::new(SMALL), Files::default());
     let seqs = write_versions(&mut history, 3_000, 600);
     drive(&mut history, &mut files);
@@ -169,10 +173,11 @@ fn a_cold_record_brings_its_neighbours() {
     history.fetch(&Cold::Record(seqs[20]));
     drive(&mut history, &mut files);
     let warm: Vec<usize> = (0..60).filter(|&n| !is_cold(&history, seqs[n])).collect();
-    // Sixteen KiB hold a dozen of the key's versions, with the other key's between them.
+    // The 16 KiB of read-ahead hold about a dozen versions of the key, interleaved with those of the second
+    // key.
     assert!(warm.len() > 10 && warm.len() < 20, "{warm:?}");
     assert_eq!(warm, (20..20 + warm.len()).collect::<Vec<_>>());
-    // At the end of a chunk there are fewer.
+    // Read-ahead stops at the end of the chunk.
     let last = history.records().chunks().next().unwrap().last_seq;
     let next = Seq(last.0 + 1);
     history.fetch(&Cold::Record(last));
@@ -181,9 +186,10 @@ fn a_cold_record_brings_its_neighbours() {
     assert_eq!(history.records().record(last).unwrap().unwrap().seq(), last);
 }
 
-/// Found by review: each kept all that was read with it, hundreds of times what the cache counted.
+/// If each cached record kept the whole read buffer alive, the cache would use hundreds of times the memory
+/// that it counts.
 #[test]
-fn a_cold_record_is_kept_without_what_was_read_with_it() {
+fn cached_record_does_not_retain_the_read_buffer() {
     let (mut history, mut files) = (History::new(SMALL), Files::default());
     let seqs = write_versions(&mut history, 3_000, 600);
     drive(&mut history, &mut files);
@@ -191,11 +197,11 @@ fn a_cold_record_is_kept_without_what_was_read_with_it() {
     drive(&mut history, &mut files);
     let kept: Vec<&Bytes> = seqs.iter().filter_map(|&seq| history.records.cold.record(seq)).collect();
     assert!(kept.len() > 10, "{} records", kept.len());
-    assert!(kept.iter().all(|bytes| bytes.is_unique()), "they share a buffer");
+    assert!(kept.iter().all(|bytes| bytes.is_unique()), "the cached records share a buffer");
 }
 
 #[test]
-fn damage_on_disk_is_named_and_never_answered_from() {
+fn corrupt_chunk_returns_an_error_that_names_the_file() {
     let (mut history, mut files) = (History::new(SMALL), Files::default());
     let seqs = write_versions(&mut history, 3_000, 600);
     drive(&mut history, &mut files);
@@ -210,9 +216,10 @@ fn damage_on_disk_is_named_and_never_answered_from() {
     assert!(error.to_string().contains("history/0000000000000000.seg"), "{error}");
 }
 
-/// Found by review: whoever began behind a checkpoint had its padding, and what came next did not fit.
+/// A copy made after a checkpoint contains the checkpoint's padding. The next delta must fit both it and
+/// older copies.
 #[test]
-fn whoever_follows_from_a_checkpoint_on_is_told_what_fits() {
+fn deltas_apply_to_copies_made_before_and_after_a_checkpoint() {
     let (mut history, mut files) = (History::new(SMALL), Files::default());
     history.begin_news();
     let old = write_versions(&mut history, 3, 100);
@@ -222,11 +229,11 @@ fn whoever_follows_from_a_checkpoint_on_is_told_what_fits() {
     drive(&mut history, &mut files);
     let news = history.take_news();
     let mut second = history.records().copy();
-    news.into_iter().for_each(|news| first.hear(news));
+    news.into_iter().for_each(|delta| first.hear(delta));
     let new = write_more(&mut history, old.clone(), 3);
-    for news in history.take_news() {
-        first.hear(news.clone());
-        second.hear(news);
+    for delta in history.take_news() {
+        first.hear(delta.clone());
+        second.hear(delta);
     }
     for seq in new {
         let expected = history.records().record(seq).unwrap().map(|record| record.bytes().to_vec());
@@ -241,7 +248,7 @@ fn whoever_follows_from_a_checkpoint_on_is_told_what_fits() {
 }
 
 #[test]
-fn chunks_that_nobody_reads_leave_memory_and_come_back_when_somebody_does() {
+fn unread_chunks_are_evicted_and_hot_chunks_are_reloaded() {
     let (mut history, mut files) =
         (History::new(Config { resident_bytes: 4 << 20, ..SMALL }), Files::default());
     let seqs = write_versions(&mut history, 2_000, 600);
@@ -253,15 +260,15 @@ fn chunks_that_nobody_reads_leave_memory_and_come_back_when_somebody_does() {
     assert!(resident(history.records()) > 8);
     for _ in 0..100 {
         history.sweep();
-        history.take_news().into_iter().for_each(|news| follower.hear(news));
-        assert!(follower.record(seqs[1_000]).is_ok(), "another core reads it");
+        history.take_news().into_iter().for_each(|delta| follower.hear(delta));
+        assert!(follower.record(seqs[1_000]).is_ok(), "a chunk that a frontend thread reads stays resident");
     }
     assert_eq!([resident(history.records()), resident(&follower)], [1, 1]);
 
     for &seq in &seqs[..150] {
         warm(&mut history, &mut files, |history| history.records().record(seq).map(drop));
     }
-    history.take_news().into_iter().for_each(|news| follower.hear(news));
+    history.take_news().into_iter().for_each(|delta| follower.hear(delta));
     assert_eq!([resident(history.records()), resident(&follower)], [2, 2]);
     assert_eq!(follower.record(seqs[0]).unwrap().unwrap().seq(), seqs[0]);
     check_versions(&mut history, &mut files, &seqs, 7);

@@ -1,7 +1,8 @@
-//! A tree made from entries that come in order: how a follower installs a snapshot.
+//! Bulk loading: builds a tree from entries in ascending key order, as needed to install a snapshot.
 //!
-//! Pages are written left to right, once, nine tenths full, and never read again, so nothing here can miss, and the
-//! batch may be published at any time to bound the private pages.
+//! Each page is written once, from left to right, filled to nine tenths, and never read back. No operation
+//! here can therefore have a cache miss, and the caller may publish the batch at any time to bound the number
+//! of private pages.
 
 use super::Root;
 use super::items::Items;
@@ -10,18 +11,18 @@ use super::node::{NewKey, Payload};
 use super::overflow;
 use crate::pager::page::WritePages;
 
-/// Room left in each page, in bytes.
+/// Free space left in each page for later insertions, in bytes.
 const SPARE: usize = CAPACITY / 10;
 
-/// A tree under construction.
+/// Builds a tree from sorted entries.
 #[derive(Default)]
 pub struct Builder {
-    /// The leaf not yet written, and the separator in front of it.
+    /// The entries of the leaf that is being filled, and the separator that precedes that leaf.
     leaf: Items,
     separator: Separator,
-    /// The last key.
+    /// The key of the last entry that was added.
     last: Vec<u8>,
-    /// The inner pages not yet written, from the lowest level up.
+    /// The inner page that is being filled on each level, from the lowest level up.
     inners: Vec<Items>,
     live: u64,
     entries: u64,
@@ -34,10 +35,15 @@ struct Separator {
 }
 
 impl Builder {
-    /// Adds an entry behind all others; its key is above theirs.
+    /// Adds the next entry. `live` says whether it counts as a live key.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `key` is not greater than the previous key, or if the key or the value is too long for an
+    /// overflow chain.
     pub fn push<W: WritePages>(&mut self, pages: &mut W, key: &[u8], value: &[u8], live: bool) {
         let behind = self.entries == 0 || self.last.as_slice() < key;
-        assert!(behind, "key {} of a bulk load is not above the one before", key.escape_ascii());
+        assert!(behind, "bulk load key {} is not greater than the previous key", key.escape_ascii());
         let chained = value.len() > VALUE_INLINE_MAX;
         let chain = chained.then(|| overflow::store(pages, value).encode());
         let payload = Payload { bytes: chain.as_ref().map_or(value, |chain| chain), live, chained };
@@ -56,7 +62,7 @@ impl Builder {
         self.entries += 1;
     }
 
-    /// Writes what is left; the tree is then whole.
+    /// Writes the remaining pages and returns the root of the finished tree.
     pub fn finish<W: WritePages>(mut self, pages: &mut W) -> Root {
         if self.entries == 0 {
             return Root::EMPTY;
@@ -78,7 +84,8 @@ impl Builder {
         }
     }
 
-    /// Puts a page of the level below into the inner page under construction, and upwards when that is full.
+    /// Adds `child` to the inner page at `level`. If that page is full, writes it and adds it to the level
+    /// above, and so on.
     fn add_child<W: WritePages>(
         &mut self,
         pages: &mut W,
@@ -103,8 +110,10 @@ impl Builder {
     }
 }
 
-/// Adds an entry to a page under construction. When it is then too full, the page is handed back, and the entry, which
-/// is its last, begins the next one.
+/// Adds an entry to a page that is being filled.
+///
+/// If the entry makes the page too full, `items` is restarted with only that entry, and the old items are
+/// returned. They still end with the new entry, which the caller must leave out when it writes them.
 fn append(items: &mut Items, kind: u8, key: NewKey<'_>, payload: Payload<'_>) -> Option<Items> {
     items.insert(items.count(), key, payload);
     if items.count() == 1 || items.fit(kind, SPARE) {
@@ -121,7 +130,7 @@ fn write<W: WritePages>(pages: &mut W, items: &Items, count: usize, kind: u8) ->
     Child { page, live: items.live(0..count, kind) }
 }
 
-/// The separator in front of an inner page's first child is that in front of the page.
+/// Returns the separator that precedes an inner page, which is the separator of its first child.
 fn separator_of(items: &Items) -> Separator {
     let NewKey { stem, tail } = items.key(0);
     Separator { stem: stem.to_vec(), tail }

@@ -1,7 +1,9 @@
-//! Whether a tree is whole: every page sound, every key in its place, every count the sum of what is below it.
+//! Verifies the structure of a whole tree: the layout of each page, the order of the keys, and the live
+//! counts.
 //!
-//! For tests and for `kontiki utl`, which run it on a tree that is in memory. Checksums and births of pages are `map`'s;
-//! `visit` hands it every page with its parent.
+//! The check is meant for tests and offline tools, and needs the whole tree in memory. Page checksums and
+//! allocation are the pager's responsibility. The `visit` callback reports every page with its parent so that
+//! the caller can verify those too.
 
 use std::collections::BTreeSet;
 
@@ -12,38 +14,42 @@ use super::read::{TWICE, open};
 use super::{Error, Root};
 use crate::pager::page::{PageNo, ReadPages};
 
-/// What a whole tree is made of.
+/// Statistics of a tree that passed the check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Leaf pages.
+    /// Number of leaf pages.
     pub leaves: u64,
-    /// Of their capacity, bytes in use.
+    /// Total bytes in use in the leaf pages.
     pub leaf_bytes: u64,
-    /// Inner pages.
+    /// Number of inner pages.
     pub inners: u64,
-    /// Pages of long keys and values.
+    /// Number of overflow pages, which hold long keys and values.
     pub overflows: u64,
-    /// Entries.
+    /// Number of entries, live or not.
     pub entries: u64,
-    /// Live keys.
+    /// Number of live keys.
     pub live: u64,
 }
 
 impl Report {
-    /// Pages in all.
+    /// Returns the total number of pages.
     pub fn pages(&self) -> u64 {
         self.leaves + self.inners + self.overflows
     }
 
-    /// How full leaves are, from 0 to 1.
+    /// Returns the average fill factor of the leaves, from 0 to 1.
     pub fn fill(&self) -> f64 {
         self.leaf_bytes as f64 / (self.leaves * CAPACITY as u64).max(1) as f64
     }
 }
 
-/// Walks the tree below `root` and calls `visit` with every page and its parent (none for the root), parents first.
+/// Verifies the tree at `root`. Calls `visit(parent, page)` for every page, parents first. The root's parent
+/// is `None`.
 ///
-/// Errors name the first page that is wrong; [`Error::Miss`] when one is not in memory (nothing is kept: call again).
+/// # Errors
+///
+/// Returns [`Error::Corrupt`] for the first invalid page. Returns [`Error::Miss`] if a page is not in memory;
+/// the check keeps no state, so it must then be run again from the start.
 pub fn check<R: ReadPages>(
     pages: &R,
     root: &Root,
@@ -51,14 +57,14 @@ pub fn check<R: ReadPages>(
 ) -> Result<Report, Error> {
     let mut check = Check { pages, visit, report: Report::default(), reached: BTreeSet::new() };
     if root.height as usize > HEIGHT_MAX {
-        return damaged(root.page, "the tree is too high");
+        return damaged(root.page, "the tree exceeds the maximum height");
     }
     if root.height > 0 {
         check.reach(None, root.page)?;
         check.node(root.page, root.height - 1, &[], None)?;
     }
     if check.report.live != root.live || check.report.entries != root.entries {
-        return damaged(root.page, "the root's counts are not those of its leaves");
+        return damaged(root.page, "the counts in the root do not match the leaves");
     }
     Ok(check.report)
 }
@@ -79,7 +85,8 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
         Ok(())
     }
 
-    /// Checks a page at `level` above the leaves whose keys are in `lower..upper`; answers its live keys.
+    /// Verifies the subtree of a page that is `level` levels above the leaves and may hold keys in
+    /// `lower..upper`. Returns its number of live keys.
     fn node(&mut self, no: PageNo, level: u32, lower: &[u8], upper: Option<&[u8]>) -> Result<u64, Error> {
         let pages = self.pages;
         let node = open(pages, no, level == 0)?;
@@ -102,14 +109,15 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
             let upper = keys.get(i + 1).map(Vec::as_slice).or(upper);
             let live = self.node(child.page, level - 1, lower, upper)?;
             if live != child.live {
-                return damaged(no, "a child's live keys are not those below it");
+                return damaged(no, "a child's live count does not match its subtree");
             }
             sum = live.wrapping_add(sum);
         }
         Ok(sum)
     }
 
-    /// Checks that entries lie apart from each other and that what is not in use is accounted for.
+    /// Verifies that the entries of a page do not overlap, that its free and used bytes add up, and that its
+    /// overflow chains are valid.
     fn space(&mut self, no: PageNo, node: &Node<'_>) -> Result<(), Error> {
         let page = self.pages.page(no)?;
         let mut extents = Vec::with_capacity(node.count());
@@ -121,7 +129,7 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
             used += entry.size();
             let payload = entry.payload;
             if !node.is_leaf() && (payload.bytes.len() != CHILD || payload.live || payload.chained) {
-                return damaged(no, "an inner entry is no child");
+                return damaged(no, "an inner entry is not a child pointer");
             }
             for chain in [entry.tail, payload.chain(no)?].into_iter().flatten() {
                 for chunk in Chunks::new(self.pages, chain) {
@@ -136,12 +144,13 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
             return damaged(no, "entries overlap");
         }
         if used + node.gap() + u16_at(page, GARBAGE) != CAPACITY {
-            return damaged(no, "bytes of the page are unaccounted for");
+            return damaged(no, "the used and free bytes do not add up to the page size");
         }
         Ok(())
     }
 
-    /// The page's keys, after checking their order and fences.
+    /// Verifies that the keys of a page are in order, lie within `lower..upper`, and can be found by a
+    /// search. Returns the keys.
     fn keys(
         &self,
         no: PageNo,
@@ -161,14 +170,14 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
                 continue;
             }
             if key.as_slice() < lower || upper.is_some_and(|upper| key.as_slice() >= upper) {
-                return damaged(no, "a key is outside the fences");
+                return damaged(no, "a key is outside the range that the parent assigns to the page");
             }
-            // The first separator stands for the lower fence, which may be above it.
+            // In an inner page, do not compare with slot 0. It is only a placeholder for the lower bound.
             if i > usize::from(!node.is_leaf()) && keys[i - 1] >= key {
                 return damaged(no, "keys are not in order");
             }
             if node.search(self.pages, &key)? != Ok(i) {
-                return damaged(no, "a key is not found where it is");
+                return damaged(no, "a search does not find a key in its slot");
             }
             keys.push(key);
         }
@@ -176,6 +185,6 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
     }
 }
 
-fn damaged<T>(page: PageNo, what: &'static str) -> Result<T, Error> {
-    Err(Error::Damaged { page, what })
+fn damaged<T>(page: PageNo, reason: &'static str) -> Result<T, Error> {
+    Err(Error::Damaged { page, reason })
 }

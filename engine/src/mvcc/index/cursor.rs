@@ -1,4 +1,4 @@
-//! A scan in key order.
+//! Iterates over the entries of the tree in key order.
 
 use std::borrow::Cow;
 
@@ -7,28 +7,30 @@ use super::read::{Path, Step, found, open};
 use super::{Error, Root, overflow};
 use crate::pager::page::{PageNo, ReadPages};
 
-/// Where a cursor starts.
+/// The position at which a [`Cursor`] starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum From<'k> {
-    /// At this key, or behind it when it is not there.
+    /// Start at this key, or at the next one if it does not exist.
     At(&'k [u8]),
-    /// Behind this key: where a scan goes on that was interrupted after it.
+    /// Start after this key. This resumes a scan that last returned the key.
     After(&'k [u8]),
 }
 
-/// Walks entries in key order.
+/// Iterates over a range of entries in key order.
 ///
-/// After [`Error::Miss`] it stands where it stood: bring the page in and call [`Cursor::next`] again, or, when that
-/// needs the pages it borrows, make a new cursor from [`Cursor::resume`].
+/// [`Error::Miss`] leaves the position unchanged, so [`Cursor::next`] can be called again once the page is
+/// loaded. If loading needs mutable access to the pages that the cursor borrows, create a new cursor from
+/// [`Cursor::resume`] instead.
 pub struct Cursor<'a, R> {
     pages: &'a R,
     root: Root,
-    /// Inner pages above `leaf`, with the slots of the children taken; empty before the first step.
+    /// The inner pages above `leaf`, each with the slot of the child that was followed. Empty before the
+    /// first call.
     path: Path,
     leaf: Option<Leaf<'a>>,
-    /// The key returned last, or the one to start from.
+    /// The key that was returned last, or the start key before that.
     key: Vec<u8>,
-    /// The scan goes on behind `key`, not at it.
+    /// Whether the scan continues after `key` rather than at it.
     behind: bool,
     end: Option<Vec<u8>>,
 }
@@ -37,27 +39,28 @@ struct Leaf<'a> {
     no: PageNo,
     node: Node<'a>,
     next: usize,
-    /// Slots from here on are outside the scan.
+    /// The first slot that is outside the scanned range.
     end: usize,
-    /// `key` is one of this leaf, so it begins with its prefix.
+    /// Whether the cursor's `key` came from this leaf, so that it already starts with the leaf's prefix.
     entered: bool,
 }
 
-/// An entry under a [`Cursor`].
+/// An entry that a [`Cursor`] returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item<'c> {
-    /// The leaf it is in, for error reports.
+    /// The leaf that holds the entry, for error reports.
     pub page: PageNo,
-    /// The key; borrowed from the cursor.
+    /// The full key, which is borrowed from the cursor.
     pub key: &'c [u8],
-    /// The value.
+    /// The value. It is owned if it had to be assembled from overflow pages.
     pub value: Cow<'c, [u8]>,
-    /// Whether the key counts.
+    /// Whether the entry counts as a live key.
     pub live: bool,
 }
 
 impl<'a, R: ReadPages> Cursor<'a, R> {
-    /// Entries from `from` on and below `end`; without `end`, to the end.
+    /// Creates a cursor over the entries from `from` up to, but not including, `end`. Without `end` it runs
+    /// to the last entry.
     pub fn new(pages: &'a R, root: &Root, from: From<'_>, end: Option<&[u8]>) -> Cursor<'a, R> {
         let (key, behind) = match from {
             From::At(key) => (key, false),
@@ -67,8 +70,12 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         Cursor { pages, root: *root, path, leaf, key: key.to_vec(), behind, end: end.map(<[u8]>::to_vec) }
     }
 
-    /// The next entry.
-    #[allow(clippy::should_implement_trait)] // It lends from the cursor.
+    /// Returns the next entry, or `None` at the end of the range.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+    #[allow(clippy::should_implement_trait)] // The item borrows from the cursor.
     pub fn next(&mut self) -> Result<Option<Item<'_>>, Error> {
         if self.leaf.is_none() && !self.start()? {
             return Ok(None);
@@ -80,7 +87,7 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         }
         let Some(Leaf { no, node, next, entered, .. }) = &mut self.leaf else { return Ok(None) };
         let entry = node.entry(*next)?;
-        // What may miss comes first; from there on nothing fails half-way.
+        // Do everything that can fail before changing the cursor, so that a miss leaves its position intact.
         let value = found(self.pages, *no, entry.payload)?;
         let mut tail = Vec::new();
         if let Some(chain) = entry.tail {
@@ -99,12 +106,12 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         Ok(Some(Item { page: *no, key: &self.key, value: value.value, live: value.live }))
     }
 
-    /// Where a new cursor has to start to go on in place of this one.
+    /// Returns the position from which a new cursor would continue this scan.
     pub fn resume(&self) -> From<'_> {
         if self.behind { From::After(&self.key) } else { From::At(&self.key) }
     }
 
-    /// Finds the first leaf; `false` when the tree is empty.
+    /// Descends to the first leaf of the scan. Returns `false` if the tree is empty.
     fn start(&mut self) -> Result<bool, Error> {
         if self.root.height == 0 {
             return Ok(false);
@@ -126,7 +133,7 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         Ok(true)
     }
 
-    /// Goes to the next leaf; `false` behind the last one.
+    /// Moves to the next leaf. Returns `false` if the range or the tree has ended.
     fn step(&mut self) -> Result<bool, Error> {
         let leaf = self.leaf.as_ref().expect("a started cursor has a leaf");
         if leaf.end < leaf.node.count() {
@@ -150,11 +157,11 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         Ok(true)
     }
 
-    /// Takes a leaf as the current one, from slot `next` on.
+    /// Makes `node` the current leaf, positioned at slot `next`.
     fn enter(&mut self, path: Path, no: PageNo, node: Node<'a>, next: usize) -> Result<(), Error> {
         let end = match &self.end {
             None => node.count(),
-            Some(end) => node.search(self.pages, end)?.unwrap_or_else(|behind| behind),
+            Some(end) => node.search(self.pages, end)?.unwrap_or_else(|insert_at| insert_at),
         };
         self.path = path;
         self.leaf = Some(Leaf { no, node, next, end, entered: false });

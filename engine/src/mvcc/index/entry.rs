@@ -1,46 +1,55 @@
-//! What the index knows of a key: everything a range answers or filters by, except the value.
+//! The value that the index stores for a key: every field that a range returns or filters by, except the
+//! key's value.
 //!
 //! ```text
-//! flags u8 │ seq varint │ modified varint │ modified - created varint │ version varint │ wire_len varint │ [lease i64]
+//! flags │ seq    │ modified │ modified - created │ version │ wire_len │ [lease]
+//! u8    │ varint │ varint   │ varint             │ varint  │ varint   │ i64
 //! ```
-//! Varints are LEB128 and each the shortest; lease is little-endian and there only with its flag. A fresh key at a
-//! revision in the millions takes 13 bytes, where fixed fields would take 27: a third of the whole tree.
+//! Varints are LEB128 in their shortest form. The lease is little-endian and is present only if its flag is
+//! set. A new key at a revision in the millions takes 13 bytes, whereas fixed-width fields would take 27. The
+//! saving is about a third of the whole tree.
 
 use crate::types::{LeaseId, Revision, Seq};
 
-/// The newest version of a key.
+/// The metadata of the newest version of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyEntry {
-    /// Its record in the history.
+    /// Sequence number of the version's history record.
     pub seq: Seq,
-    /// Revision that wrote it.
+    /// The mod revision, at which this version was written.
     pub modified: Revision,
-    /// Revision that created the key; at most `modified`. A tombstone keeps the one of the deleted generation.
+    /// The create revision, from 0 to `modified`. A tombstone keeps the create revision of the deleted key.
     pub created: Revision,
-    /// Writes since it was created, this one included; never negative.
+    /// Number of puts since the key was created, including the first. It is never negative.
     pub version: i64,
-    /// Length of its KeyValue message in wire form, so that the length of an answer is known before it is read.
+    /// Length of the encoded `KeyValue` in bytes, so that the size of a response is known without reading the
+    /// record.
     pub wire_len: u32,
-    /// The lease it is attached to.
+    /// The attached lease, or [`LeaseId::NONE`].
     pub lease: LeaseId,
-    /// The key was deleted: it is kept only until compaction passes it, and does not count.
+    /// Whether the key is deleted. The entry is then not counted as live, and is removed after a later
+    /// compaction.
     pub tombstone: bool,
 }
 
 impl KeyEntry {
-    /// Whether the key exists at the newest revision.
+    /// Returns whether the key exists at the newest revision.
     pub fn is_live(&self) -> bool {
         !self.tombstone
     }
 
-    /// Whether its numbers are within the ranges above.
+    /// Returns whether `created` is between 0 and `modified`, and `version` is not negative.
     pub fn is_possible(&self) -> bool {
         (0..=self.modified.0).contains(&self.created.0) && self.version >= 0
     }
 
-    /// The bytes kept in the tree.
+    /// Encodes the entry as it is stored in the tree.
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`KeyEntry::is_valid`] is false.
     pub fn encode(&self) -> Encoded {
-        assert!(self.is_possible(), "no version of a key looks like this: {self:?}");
+        assert!(self.is_possible(), "cannot encode an invalid key entry: {self:?}");
         let age = self.modified.0 - self.created.0;
         let mut out = Encoded { bytes: [0; ENCODED_MAX], len: 0 };
         let flag = |set, bit| if set { bit } else { 0 };
@@ -56,7 +65,8 @@ impl KeyEntry {
         out
     }
 
-    /// Reads [`KeyEntry::encode`]'s bytes; `None` when they are no entry.
+    /// Decodes the result of [`KeyEntry::encode`]. Returns `None` for any bytes that `encode` would not
+    /// produce.
     pub fn decode(bytes: &[u8]) -> Option<KeyEntry> {
         let (&flags, mut rest) = bytes.split_first()?;
         let seq = Seq(varint(&mut rest)?);
@@ -78,7 +88,7 @@ impl KeyEntry {
     }
 }
 
-/// An encoded [`KeyEntry`].
+/// An encoded [`KeyEntry`], held without a heap allocation. It dereferences to its bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Encoded {
     bytes: [u8; ENCODED_MAX],
@@ -109,6 +119,8 @@ impl std::ops::Deref for Encoded {
     }
 }
 
+/// Decodes and consumes the varint at the start of `bytes`. Returns `None` if it is truncated, too large or
+/// not in its shortest form.
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for (i, &byte) in bytes.iter().take(VARINT_MAX).enumerate() {
@@ -126,9 +138,9 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
 
 const TOMBSTONE: u8 = 1;
 const LEASE: u8 = 2;
-/// Longest LEB128 form of 64 bits.
+/// Maximum length of a 64-bit LEB128 varint, in bytes.
 const VARINT_MAX: usize = 10;
-/// Flags, five varints of which one is 32 bits, and a lease.
+/// Maximum length of an encoded entry: the flags, four 64-bit varints, one 32-bit varint and a lease.
 const ENCODED_MAX: usize = 1 + 4 * VARINT_MAX + 5 + 8;
 
 #[cfg(test)]
@@ -143,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn round_trips() {
+    fn entries_round_trip_with_the_expected_length() {
         let check = |entry: KeyEntry, len| {
             assert_eq!(entry.encode().len(), len, "{entry:?}");
             assert_eq!(KeyEntry::decode(&entry.encode()), Some(entry));
@@ -157,14 +169,14 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_refused() {
+    fn malformed_entries_are_rejected() {
         let good = entry(300, 200, 100, 1).encode().to_vec();
         for len in 0..good.len() {
             assert_eq!(KeyEntry::decode(&good[..len]), None, "{len}");
         }
         let refused: [&[u8]; 6] = [
             &[4, 1, 1, 0, 1, 1],                          // unknown flag
-            &[0, 1, 1, 0, 1, 1, 0],                       // something behind
+            &[0, 1, 1, 0, 1, 1, 0],                       // trailing byte
             &[0, 1, 1, 2, 1, 1],                          // created below 0
             &[0, 0x81, 0, 1, 0, 1, 1],                    // padded varint
             &[2, 1, 1, 0, 1, 1, 0, 0],                    // short lease
@@ -177,7 +189,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_decodes_is_canonical(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
+        fn every_decodable_entry_is_canonical(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
             if let Some(entry) = KeyEntry::decode(&bytes) {
                 prop_assert_eq!(&entry.encode()[..], &bytes[..]);
             }

@@ -1,4 +1,4 @@
-//! The entries of a page taken out of it, to be put into other pages: compaction, splits and merges.
+//! An unpacked copy of page entries, used to compact, split and merge pages.
 
 use std::ops::Range;
 
@@ -7,13 +7,17 @@ use super::layout::{CAPACITY, Chain, Child, INNER, PREFIX_MAX, common};
 use super::node::{self, NewKey, Node, Payload};
 use crate::pager::page::Page;
 
-/// Entries in key order, with whole stems, so that a page made of them has the longest prefix they allow.
+/// Entries in key order, independent of any page.
+///
+/// Each entry holds its full stem, without prefix truncation, so a page that is written from them gets the
+/// longest prefix that they allow.
 #[derive(Default)]
 pub(super) struct Items {
     bytes: Vec<u8>,
     list: Vec<Item>,
 }
 
+/// One entry. The ranges refer to `Items::bytes`.
 #[derive(Clone)]
 struct Item {
     stem: Range<usize>,
@@ -24,18 +28,20 @@ struct Item {
 }
 
 impl Items {
-    /// Those of `node`.
+    /// Copies the entries of `node`.
     pub fn of(node: &Node<'_>) -> Result<Items, Error> {
         let mut items = Items::default();
-        // The stems of a page are about as long as the page, prefixes aside.
+        // The entries take at most a page, plus one copy of the prefix each.
         items.bytes.reserve(CAPACITY + node.count() * node.prefix().len());
         items.list.reserve(node.count() + 1);
         items.append(node, None)?;
         Ok(items)
     }
 
-    /// Adds those of `node`, the next page to the right; `first` is the separator in front of an inner page, which
-    /// stops to be its first.
+    /// Appends the entries of `node`, which must be the next page to the right.
+    ///
+    /// For an inner page, `first` is the separator that precedes the page in its parent. It replaces the
+    /// empty separator in slot 0, because that entry is no longer the first.
     pub fn append(&mut self, node: &Node<'_>, first: Option<NewKey<'_>>) -> Result<(), Error> {
         for i in 0..node.count() {
             let entry = node.entry(i)?;
@@ -45,7 +51,7 @@ impl Items {
                     self.bytes.extend_from_slice(separator.stem);
                     separator.tail
                 }
-                // The separator in slot 0 is empty, and the prefix is not part of it.
+                // The separator in slot 0 is empty, and the page's prefix does not apply to it.
                 None if i == 0 && !node.is_leaf() => None,
                 _ => {
                     self.bytes.extend_from_slice(node.prefix());
@@ -67,7 +73,7 @@ impl Items {
         Item { stem, tail, payload: range, live: payload.live, chained: payload.chained }
     }
 
-    /// Puts an entry in front of the one at `i`.
+    /// Inserts an entry at position `i`.
     pub fn insert(&mut self, i: usize, key: NewKey<'_>, payload: Payload<'_>) {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(key.stem);
@@ -75,13 +81,13 @@ impl Items {
         self.list.insert(i, item);
     }
 
-    /// Gives the entry at `i` another payload.
+    /// Replaces the payload of entry `i`.
     pub fn set_payload(&mut self, i: usize, payload: Payload<'_>) {
         let Item { stem, tail, .. } = self.list[i].clone();
         self.list[i] = self.item_with(stem, tail, payload);
     }
 
-    /// Says where the tail of the key at `i` is.
+    /// Sets the overflow chain that holds the tail of the key of entry `i`.
     pub fn set_tail(&mut self, i: usize, tail: Chain) {
         self.list[i].tail = Some(tail);
     }
@@ -99,7 +105,7 @@ impl Items {
         Payload { bytes: &self.bytes[payload.clone()], live: *live, chained: *chained }
     }
 
-    /// Bytes of a page's capacity that those in `range` take as a page of this kind.
+    /// Returns the bytes of page capacity that the entries in `range` need in a page of this kind.
     fn used(&self, range: Range<usize>, kind: u8) -> usize {
         let prefix_len = self.prefix(range.clone(), kind).len();
         prefix_len + range.map(|i| self.size(i, prefix_len)).sum::<usize>()
@@ -110,12 +116,13 @@ impl Items {
         node::size(stem.len(), prefix_len, tail.is_some(), payload.len())
     }
 
-    /// Whether all of them go into one page of this kind and leave `spare` bytes.
+    /// Returns whether all entries fit in one page of this kind with at least `spare` bytes free.
     pub fn fit(&self, kind: u8, spare: usize) -> bool {
         self.used(0..self.count(), kind) + spare <= CAPACITY
     }
 
-    /// What all keys of `range` begin with. In an inner page the first separator is below everything and has no say.
+    /// Returns the common prefix of the keys in `range`. The first separator of an inner page is not stored,
+    /// so it is ignored.
     fn prefix(&self, range: Range<usize>, kind: u8) -> &[u8] {
         let first = range.start + usize::from(kind == INNER);
         if first >= range.end {
@@ -125,11 +132,12 @@ impl Items {
         &first[..common(first, last).min(PREFIX_MAX)]
     }
 
-    /// Where to cut entries that overflow a page of this kind, the one at `new` being the newcomer: how many go to the
-    /// left page. Both parts fit; `None` when no cut does that, which no page of ours leads to.
+    /// Chooses where to split entries that overflow a page of this kind, and returns how many go to the left
+    /// page.
     ///
-    /// Next to the middle, or, when the newcomer is the last, behind nine tenths: an ascending load then fills its
-    /// pages.
+    /// `new` is the position of the entry that caused the overflow. The split is near the middle, or at nine
+    /// tenths if that entry is the last, so that ascending inserts fill their pages. Returns `None` if no
+    /// split makes both halves fit, which can only happen with a corrupt page.
     pub fn cut(&self, kind: u8, new: usize) -> Option<usize> {
         let (count, appended) = (self.count(), new + 1 == self.count());
         let prefix_len = self.prefix(0..count, kind).len();
@@ -143,7 +151,8 @@ impl Items {
             }
             (left, cut) = (with, cut + 1);
         }
-        // When that does not fit, the newcomer took away the prefix: it is first or last, and the others fit alone.
+        // If that split does not fit, the new entry has shortened the common prefix. It is then the first or
+        // the last entry, and the others fit in a page without it.
         [cut, new.max(1)].into_iter().find(|&cut| {
             (1..count).contains(&cut)
                 && self.used(0..cut, kind) <= CAPACITY
@@ -151,10 +160,10 @@ impl Items {
         })
     }
 
-    /// Writes those in `range` as a page of this kind; they fit.
+    /// Overwrites `page` with a page of this kind that holds the entries in `range`. They must fit.
     pub fn write(&self, range: Range<usize>, kind: u8, page: &mut Page) {
         let used = self.used(range.clone(), kind);
-        assert!(used <= CAPACITY, "{used} bytes for one page");
+        assert!(used <= CAPACITY, "entries of {used} bytes do not fit in one page");
         node::init(page, kind, self.prefix(range.clone(), kind));
         for (slot, i) in range.enumerate() {
             let first = NewKey { stem: &[], tail: None };
@@ -163,12 +172,12 @@ impl Items {
         }
     }
 
-    /// The child in entry `i` of an inner page.
+    /// Decodes the payload of entry `i` as a child pointer.
     pub fn child(&self, i: usize) -> Option<Child> {
         self.payload(i).bytes.try_into().ok().map(Child::decode)
     }
 
-    /// Live keys in or below those in `range`, taken as a page of this kind.
+    /// Returns the number of live keys in the entries of `range`, or below them if `kind` is an inner page.
     pub fn live(&self, range: Range<usize>, kind: u8) -> u64 {
         let live = |i| match self.child(i) {
             Some(child) if kind == INNER => child.live,

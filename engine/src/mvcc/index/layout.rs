@@ -1,18 +1,19 @@
-//! The bytes of a tree page, format 1. All integers are little-endian but the key heads.
+//! The on-disk format of index pages, version 1. All integers are little-endian, except for the key heads.
 //!
-//! A leaf or an inner page is slotted: slots grow up from the prefix, entries grow down from the end.
+//! Leaves and inner pages are slotted pages. The slots grow upwards from the prefix, and the entries grow
+//! downwards from the end of the page.
 //!
 //! ```text
 //!    0 ┌──────────────────────────────────────────────┐
-//!      │ 16 bytes of `map`: checksum, number, birth   │
+//!      │ pager header: checksum, number, birth        │
 //!   16 ├──────┬────────┬───────────┬──────────────────┤
 //!      │ kind │ format │ count u16 │ heap u16         │  heap: offset of the lowest entry
 //!   22 ├──────┴────────┼───────────┼──────────────────┤
-//!      │ garbage u16   │ prefix u16│ zero (6 bytes)   │  garbage: bytes of removed entries, prefix: its length
+//!      │ garbage u16   │ prefix u16│ zero (6 bytes)   │  garbage: removed bytes; prefix: its length
 //!   32 ├───────────────┴───────────┴──────────────────┤
-//!      │ prefix: what all keys of the page begin with │  next to the header, in the cache line a search reads first
+//!      │ prefix: the common start of the page's keys  │  in the cache line that a search reads first
 //!      ├──────────────────────────────────────────────┤ 32 + prefix
-//!      │ slots: count × { head 4 B, offset u16 }      │  head: first key bytes behind the prefix, zero-padded,
+//!      │ slots: count × { head 4 B, offset u16 }      │  head: key bytes after the prefix, zero-padded,
 //!      ├──────────────────────────────────────────────┤  big-endian so that it compares as a number
 //!      │ free                                         │
 //!      ├──────────────────────────────────────────────┤ heap
@@ -20,100 +21,106 @@
 //! 4096 └──────────────────────────────────────────────┘
 //!
 //! entry ┌─────────┬─────────────┬─────────┬──────────────┬─────────────────────────────┐
-//!       │ key u16 │ payload u16 │ payload │ [tail chain] │ key bytes behind the head   │
+//!       │ key u16 │ payload u16 │ payload │ [tail chain] │ key bytes after the head     │
 //!       └─────────┴─────────────┴─────────┴──────────────┴─────────────────────────────┘
-//! key      bits 0..15 bytes of the key in this page behind the prefix (head included), bit 15 LONG: a tail follows
+//! key      bits 0..15 in-page key length after the prefix (head included), bit 15 LONG: the key has a tail
 //! payload  bits 0..14 its length, bit 14 CHAINED: it is a chain, bit 15 LIVE: counts as a live key
-//!          leaf: the value;  inner: { child u32, live u64 }, where live is the number of live keys below child
+//!          leaf: the value;  inner: { child u32, live u64 }, where live counts the live keys below child
 //! chain    { page u32, len u32 }: len bytes in a list of overflow pages
 //!
 //! overflow page, from byte 16: kind, format, len u16, next u32 (0 ends the list), len data bytes
 //! ```
 //!
-//! - A key of at most `KEY_INLINE_MAX` bytes is whole in its page. Of a longer one the page keeps the first
-//!   `STEM_LONG` bytes, its *stem*, and the rest is a tail in overflow pages. (Of a short key all is stem.)
-//! - A page's prefix is what all its keys begin with when it is written as a whole, cut at `PREFIX_MAX`. It is taken
-//!   from the keys and not from the fences (the separators that bound the page in its ancestors, of which it stores
-//!   no copy): the last page of an ascending load has no upper fence, and would have no prefix. The price is that a
-//!   key between the fences may lack the prefix. Such a key is below or above all others of the page; to insert it
-//!   the page is written with a shorter prefix, or cut next to it.
-//! - A separator is the shortest key that is above everything left of it and not above anything right of it. The one
-//!   in slot 0 of an inner page is empty: below everything.
+//! - A key of at most `KEY_INLINE_MAX` bytes is stored entirely in its page. For a longer key, the page holds
+//!   the first `STEM_LONG` bytes and overflow pages hold the rest. The part in the page is the key's *stem*,
+//!   and the rest is its *tail*. The stem of a short key is the whole key.
+//! - A page's prefix is the common prefix of its keys at the time the page was last rewritten, limited to
+//!   `PREFIX_MAX` bytes. It is computed from the keys rather than from the *fences*, which are the separators
+//!   in the ancestors that bound the page and are not stored in it. The reason is that the last page of an
+//!   ascending load has no upper fence, and would get no prefix. As a consequence, a key may belong in a page
+//!   without sharing its prefix. Such a key sorts before or after all others in the page. To insert it, the
+//!   page is rewritten with a shorter prefix, or is split next to the key.
+//! - A separator is the shortest key that is greater than every key to its left and not greater than any key
+//!   to its right. The separator in slot 0 of an inner page is empty and sorts before every key.
 //!
-//! Versions: 1, the first.
+//! Version 1 is the only version so far.
 
 use crate::pager::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
 
-/// Value of the format byte.
+/// The value of the format byte in every page.
 pub(super) const FORMAT_VERSION: u8 = 1;
 
-/// Kind of a page that holds keys and values.
+/// The kind byte of a leaf, which holds keys and values.
 pub(super) const LEAF: u8 = 1;
-/// Kind of a page that holds separators and children.
+/// The kind byte of an inner page, which holds separators and child pointers.
 pub(super) const INNER: u8 = 2;
-/// Kind of a page that holds a part of a long key or value.
+/// The kind byte of an overflow page, which holds part of a long key or value.
 pub(super) const OVERFLOW: u8 = 3;
 
+// Byte offsets of the header fields.
 pub(super) const KIND: usize = PAGE_HEADER;
 pub(super) const FORMAT: usize = KIND + 1;
 pub(super) const COUNT: usize = FORMAT + 1;
 pub(super) const HEAP: usize = COUNT + 2;
 pub(super) const GARBAGE: usize = HEAP + 2;
 pub(super) const PREFIX_LEN: usize = GARBAGE + 2;
-/// Where the prefix begins, and behind it the slots.
+/// Offset of the key prefix, which the slots follow.
 pub(super) const PREFIX: usize = PREFIX_LEN + 2 + 6;
 
+// Byte offsets of the fields of an overflow page.
 pub(super) const CHUNK_LEN: usize = FORMAT + 1;
 pub(super) const CHUNK_NEXT: usize = CHUNK_LEN + 2;
 pub(super) const CHUNK_DATA: usize = CHUNK_NEXT + 4;
 
-/// Bytes of a slot.
+/// Size of a slot, in bytes.
 pub(super) const SLOT: usize = HEAD + 2;
-/// Key bytes in a slot.
+/// Number of key bytes that are stored in a slot.
 pub(super) const HEAD: usize = 4;
-/// Bytes in front of an entry's payload.
+/// Size of the two length fields that precede an entry's payload, in bytes.
 pub(super) const ENTRY_HEADER: usize = 4;
-/// Bytes of a chain reference.
+/// Size of an encoded [`Chain`], in bytes.
 pub(super) const CHAIN: usize = 8;
-/// Bytes of an inner page's payload.
+/// Size of an encoded [`Child`], in bytes.
 pub(super) const CHILD: usize = 12;
 
-/// Set in an entry's key length when a tail chain follows.
+/// The bit in an entry's key length that says that the key has a tail in overflow pages.
 pub(super) const LONG: u16 = 1 << 15;
-/// Set in an entry's payload length when the key is live.
+/// The bit in an entry's payload length that says that the key is live.
 pub(super) const LIVE: u16 = 1 << 15;
-/// Set in an entry's payload length when the payload is a chain.
+/// The bit in an entry's payload length that says that the payload is a reference to an overflow chain.
 pub(super) const CHAINED: u16 = 1 << 14;
 
-/// Bytes of a leaf or inner page for slots, entries and prefix.
+/// Bytes that a leaf or inner page has for its prefix, slots and entries.
 pub(super) const CAPACITY: usize = PAGE_SIZE - PREFIX;
-/// Data bytes of an overflow page.
+/// Bytes of data that an overflow page holds.
 pub(super) const CHUNK: usize = PAGE_SIZE - CHUNK_DATA;
 
-/// Longest key that is whole in its page, in bytes.
+/// Maximum length of a key that is stored entirely in its page, in bytes.
 pub const KEY_INLINE_MAX: usize = 1024;
-/// What the page keeps of a longer key, in bytes.
+/// Number of bytes that the page holds of a key longer than [`KEY_INLINE_MAX`].
 pub(super) const STEM_LONG: usize = 256;
-/// Longest prefix of a page, in bytes.
+/// Maximum length of a page's prefix, in bytes.
 pub(super) const PREFIX_MAX: usize = STEM_LONG - HEAD;
-/// Longest value that is in its leaf, in bytes.
+/// Maximum length of a value that is stored in its leaf, in bytes.
 pub const VALUE_INLINE_MAX: usize = 256;
-/// Longest key or value, in bytes; above what any request may carry. Callers check before they come here.
+/// Maximum length of a key or value, in bytes. It exceeds the size of any request. Callers must enforce it.
 pub const CHAIN_MAX: usize = 64 << 20;
-/// Most levels of a tree: with the smallest fan-out of 3 more than all page numbers need.
+/// Maximum number of levels. Even at the minimum fan-out of 3, this is more than the 32-bit page numbers can
+/// fill.
 pub(super) const HEIGHT_MAX: usize = 24;
 
-/// Bytes of the largest entry with its slot.
+/// Size of the largest possible entry including its slot, in bytes.
 pub(super) const ENTRY_MAX: usize = SLOT + ENTRY_HEADER + VALUE_INLINE_MAX + KEY_INLINE_MAX;
 
 const _: () = assert!(PREFIX == 32 && SLOT == 6 && CHUNK_DATA == 24);
-// A stem behind a prefix fills the head, so that heads order keys whose tails are elsewhere.
+// After the prefix, a long key's stem always fills the head. Heads can thus be compared without reading
+// tails.
 const _: () = assert!(STEM_LONG - PREFIX_MAX >= HEAD && STEM_LONG < KEY_INLINE_MAX);
-// A page that overflows by one entry splits into two that fit, wherever the cut falls next to the middle.
+// A page that overflows by one entry can always be split near the middle into two pages that fit.
 const _: () = assert!(ENTRY_MAX + PREFIX_MAX <= CAPACITY / 2);
 const _: () = assert!(KEY_INLINE_MAX < LONG as usize && VALUE_INLINE_MAX < CHAINED as usize);
 
-/// A list of overflow pages.
+/// A reference to `len` bytes that are stored in a linked list of overflow pages, starting at `page`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chain {
     pub page: PageNo,
@@ -134,7 +141,7 @@ impl Chain {
     }
 }
 
-/// What an inner page knows of a child.
+/// The payload of an inner entry: a child page and the number of live keys below it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Child {
     pub page: PageNo,
@@ -155,33 +162,33 @@ impl Child {
     }
 }
 
-/// Reads a field; `at` is one of the offsets above.
+/// Reads the 16-bit field at byte offset `at`.
 pub(super) fn u16_at(page: &[u8; PAGE_SIZE], at: usize) -> usize {
     u16::from_le_bytes([page[at], page[at + 1]]).into()
 }
 
-/// Writes a field; `at` is one of the offsets above.
+/// Writes the 16-bit field at byte offset `at`.
 pub(super) fn set_u16(page: &mut [u8; PAGE_SIZE], at: usize, value: usize) {
     let value = u16::try_from(value).expect("offsets and lengths within a page fit 16 bits");
     page[at..at + 2].copy_from_slice(&value.to_le_bytes());
 }
 
-/// Where slot `i` is.
+/// Returns the byte offset of slot `i`.
 pub(super) fn slot_at(page: &[u8; PAGE_SIZE], i: usize) -> usize {
     PREFIX + u16_at(page, PREFIX_LEN) + i * SLOT
 }
 
-/// The part of `key` that is in its page.
+/// Returns the part of `key` that is stored in its page.
 pub(super) fn stem(key: &[u8]) -> &[u8] {
     if key.len() > KEY_INLINE_MAX { &key[..STEM_LONG] } else { key }
 }
 
-/// The part of `key` that is in overflow pages.
+/// Returns the part of `key` that is stored in overflow pages, if any.
 pub(super) fn tail(key: &[u8]) -> Option<&[u8]> {
     (key.len() > KEY_INLINE_MAX).then(|| &key[STEM_LONG..])
 }
 
-/// The first bytes behind a prefix, as they stand in a slot.
+/// Returns the head that a slot stores for a key: the first bytes after the prefix, padded with zeroes.
 pub(super) fn head(suffix: &[u8]) -> [u8; HEAD] {
     match suffix.first_chunk() {
         Some(head) => *head,
@@ -193,7 +200,7 @@ pub(super) fn head(suffix: &[u8]) -> [u8; HEAD] {
     }
 }
 
-/// Length of the common prefix.
+/// Returns the length of the common prefix of `a` and `b`.
 pub(super) fn common(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }

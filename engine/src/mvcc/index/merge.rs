@@ -1,8 +1,10 @@
-//! Merging pages that removals left too empty, and lowering the root.
+//! Merges pages that a removal has left underfull, and lowers the root.
 //!
-//! This comes after a removal is complete and is never needed for a right answer, so it does nothing where a sibling
-//! is not in memory: the next removal there tries again. The rule is simple: a page below a quarter merges with a
-//! sibling when both fit one page and leave room; entries are never moved just to even two pages out.
+//! A page that is less than a quarter full is merged with a sibling if both fit in one page with some space
+//! to spare. Entries are never moved merely to balance two pages.
+//!
+//! Merging happens after the removal is complete and is not needed for correctness. It is therefore skipped
+//! if the sibling is not in memory, and the next removal from the page tries again.
 
 use super::items::Items;
 use super::layout::{CAPACITY, Child, INNER, LEAF};
@@ -12,7 +14,7 @@ use super::write::{own, resident};
 use super::{Error, Root, overflow};
 use crate::pager::page::{PageNo, ReadPages, WritePages};
 
-/// Merges the pages of `path` that became too empty, from the leaf up.
+/// Merges the underfull pages on `path`, from the leaf upwards. All pages on the path must be private.
 pub(super) fn rebalance<W: WritePages>(pages: &mut W, root: &mut Root, mut path: Path) -> Result<(), Error> {
     while let Some(step) = path.pop() {
         let Some(parent) = path.last() else { return lower_root(pages, root) };
@@ -28,9 +30,10 @@ pub(super) fn rebalance<W: WritePages>(pages: &mut W, root: &mut Root, mut path:
     Ok(())
 }
 
-/// Takes away what is above the only page of a level, and the last page when it is empty.
+/// Replaces a root that has a single child with that child, repeatedly, and frees a root leaf that is empty.
 fn lower_root<W: WritePages>(pages: &mut W, root: &mut Root) -> Result<(), Error> {
-    // Only the old root is sure to be in memory. A child that is not may stay under a root of one child.
+    // Only the old root is certain to be in memory. If the new root is not, it stays even if it has only one
+    // child.
     while let Ok(page) = pages.page(root.page) {
         let node = Node::open(root.page, page)?;
         let below = match (node.is_leaf(), node.count()) {
@@ -47,7 +50,9 @@ fn lower_root<W: WritePages>(pages: &mut W, root: &mut Root) -> Result<(), Error
     Ok(())
 }
 
-/// Merges children `left` and `left + 1` of the last page of `path`, if both are there, in memory, and fit one page.
+/// Merges children `left` and `left + 1` of the last page on `path`, and returns whether it did.
+///
+/// Both children must exist, be in memory, and fit in one page.
 fn merge<W: WritePages>(pages: &mut W, path: &Path, left: usize) -> Result<bool, Error> {
     match plan_merge(pages, path, left) {
         Err(Error::Miss(_)) | Ok(None) => Ok(false),
@@ -67,18 +72,21 @@ fn merge<W: WritePages>(pages: &mut W, path: &Path, left: usize) -> Result<bool,
     }
 }
 
-/// Two pages that become one.
+/// The plan for merging two sibling pages.
 struct Merge {
     left: Child,
     right: Child,
     items: Items,
     kind: u8,
-    /// Bytes the separator leaves behind in the parent.
+    /// Size of the separator entry that is removed from the parent, in bytes.
     separator_size: usize,
-    /// Its tail, when nobody needs it any more.
+    /// The overflow pages of the separator's tail. They are freed when leaves merge; inner pages take the
+    /// separator over.
     dead: Vec<PageNo>,
 }
 
+/// Reads everything that merging children `at` and `at + 1` needs, without changing a page. Returns `None` if
+/// they cannot be merged.
 fn plan_merge<R: ReadPages>(pages: &R, path: &Path, at: usize) -> Result<Option<Merge>, Error> {
     let parent = open(pages, path[path.len() - 1].page, false)?;
     if at + 1 >= parent.count() {
@@ -86,7 +94,7 @@ fn plan_merge<R: ReadPages>(pages: &R, path: &Path, at: usize) -> Result<Option<
     }
     let (left, right) = (parent.child(at)?, parent.child(at + 1)?);
     if left.page == right.page || path.iter().any(|step| [left.page, right.page].contains(&step.page)) {
-        return Err(Error::Damaged { page: left.page, what: TWICE });
+        return Err(Error::Damaged { page: left.page, reason: TWICE });
     }
     let left_node = Node::open(left.page, pages.page(left.page)?)?;
     let right_node = open(pages, right.page, left_node.is_leaf())?;
@@ -109,7 +117,7 @@ fn plan_merge<R: ReadPages>(pages: &R, path: &Path, at: usize) -> Result<Option<
     Ok(Some(Merge { left, right, items, kind, separator_size: separator.size(), dead }))
 }
 
-/// A page that uses fewer bytes looks for a sibling to merge with.
+/// A page that uses fewer bytes than this is merged with a sibling if possible.
 const MERGE_BELOW: usize = CAPACITY / 4;
-/// Pages merge when together they leave this much room for insertions, in bytes.
+/// Bytes that a merged page must have free for later insertions.
 const MERGE_SPARE: usize = CAPACITY / 8;

@@ -1,63 +1,54 @@
-//! The index: a copy-on-write B+tree over 4 KiB pages that holds the newest version of every key, and everything else
-//! that is durable and small.
+//! The index: a copy-on-write B+tree of 4 KiB pages that holds the newest version of every key, and the
+//! metadata tables.
 //!
-//! One writer builds the next version of the tree next to the published one: a page born in the current batch is
-//! changed in place, any other is copied first, so readers of older roots never see a change. A version is a
-//! `Root`; nobody keeps one here. Inner pages hold the number of live keys below each child, so a count costs two
-//! walks from the root. Values of keys are not here but in the history; an entry says where, and whatever else a range
-//! answers or filters by.
+//! Values are not stored here. A key's [`KeyEntry`] points to its record in the history and holds the other
+//! fields that a range returns or filters by. A key is *live* unless its newest version is a tombstone. Inner
+//! pages store the number of live keys below each child, so counting a range takes only two descents from the
+//! root.
 //!
-//! The tree does not know where pages come from (`map` does), what is durable (the checkpoint does), or which
-//! revision is current (the store does). All of it is safe code over byte slices; bytes that are no tree give
-//! `Error::Damaged`.
+//! A single writer builds the next version of the tree alongside the published one. The changes between two
+//! publications are a *batch*. A page that was allocated in the current batch is *private* and is modified in
+//! place. Any other page is copied first, so readers of older versions never see a change. A version is
+//! identified by its [`Root`], and callers keep the roots that they need.
 //!
-//! Ideas: slotted pages with prefix truncation, short separators and key heads from Graefe, "Modern B-Tree
-//! Techniques" (2011), sections 3.3 and 3.5; copy-on-write without a log from LMDB; live counts are ours.
+//! The tree does not manage page memory (the pager does), durability (checkpoints do) or the current revision
+//! (the store does). It is safe code that works on byte slices, and it returns [`Error::Corrupt`] for bytes
+//! that do not form a valid tree.
+//!
+//! # Modules
+//!
+//! - [`layout`] defines the page format. `node` accesses one page, `items` moves entries between pages, and
+//!   `overflow` stores long keys and values.
+//! - [`read`], [`cursor`], [`write`](mod@write), `merge` and [`bulk`] implement the tree operations on raw
+//!   byte keys.
+//! - [`table`] divides the key space into tables, and [`entry`] encodes the values of the key table.
+//! - [`check`] verifies a whole tree.
+//!
+//! # Sources
+//!
+//! Slotted pages, prefix truncation, shortest separators and key heads are from Graefe, "Modern B-Tree
+//! Techniques" (2011), sections 3.3 and 3.5. Copy-on-write without a log follows LMDB. The live counts are
+//! our addition.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use crate::pager::page::{Miss, PageNo, ReadPages, WritePages};
 use crate::request::{KeyRange, RangeEnd};
 use crate::seeded::{self, Bug};
 
-// The bytes of a page, drawn.
-pub mod layout;
-
-// One page: checked view, search, simple edits.
-mod node;
-
-// Long keys and values.
-mod overflow;
-
-// Entries on their way from page to page.
-mod items;
-
-// A key, a count, a path.
-pub mod read;
-
-// A scan in order.
+pub mod bulk;
+pub mod check;
 pub mod cursor;
-
-// Put and remove.
+pub mod entry;
+mod items;
+pub mod layout;
+mod merge;
+mod node;
+mod overflow;
+pub mod read;
+pub mod table;
 pub mod write;
 
-// What follows a removal.
-mod merge;
-
-// A tree from entries in order.
-pub mod bulk;
-
-// Which tables share the tree.
-pub mod table;
-
-// The value of table `Keys`.
-pub mod entry;
-
-// Whether a tree is whole.
-pub mod check;
-
-// A page memory that enforces the rules, and the tree against a model on it.
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -66,27 +57,28 @@ use entry::KeyEntry;
 use table::{Table, TreeKey};
 use write::Before;
 
-/// A version of the tree.
+/// Identifies one version of the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Root {
-    /// The topmost page; none when `height` is 0.
+    /// The root page. It is meaningless when `height` is 0.
     pub page: PageNo,
-    /// Levels; 0 when the tree is empty, 1 when it is a leaf.
+    /// Number of levels: 0 for an empty tree, and 1 if the root is a leaf.
     pub height: u32,
-    /// Live keys.
+    /// Number of live keys.
     pub live: u64,
-    /// Entries, live or not.
+    /// Number of entries, including tombstones and the rows of the metadata tables.
     pub entries: u64,
 }
 
 impl Root {
-    /// The tree without entries, and without pages.
+    /// The empty tree, which has no pages.
     pub const EMPTY: Root = Root { page: PageNo(0), height: 0, live: 0, entries: 0 };
 
-    /// Bytes of an encoded root.
+    /// Size of an encoded root, in bytes.
     pub const LEN: usize = 24;
 
-    /// For a meta page: page u32, height u32, live u64, entries u64, little-endian.
+    /// Encodes the root for a meta page as little-endian `page` (u32), `height` (u32), `live` (u64) and
+    /// `entries` (u64).
     pub fn encode(&self) -> [u8; Root::LEN] {
         let mut bytes = [0; Root::LEN];
         bytes[..4].copy_from_slice(&self.page.0.to_le_bytes());
@@ -96,7 +88,7 @@ impl Root {
         bytes
     }
 
-    /// Reads [`Root::encode`]'s bytes; `None` when no tree has such a root.
+    /// Decodes the result of [`Root::encode`]. Returns `None` if the fields are inconsistent.
     pub fn decode(bytes: &[u8; Root::LEN]) -> Option<Root> {
         let u32_at = |at| bytes[at..].first_chunk().map(|field| u32::from_le_bytes(*field));
         let u64_at = |at| bytes[at..].first_chunk().map(|field| u64::from_le_bytes(*field));
@@ -110,18 +102,20 @@ impl Root {
     }
 }
 
-/// Why an operation on the tree did not happen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why a tree operation failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A page is not in memory; nothing was changed. The caller has it brought in and tries again.
+    /// This page is not in memory, and nothing was changed. The caller loads the page and retries.
+    #[error("index page {} is not in memory", .0.0)]
     Miss(PageNo),
-    /// A page is no page of this tree: its file is damaged, or our code is wrong. A batch that met it must not be
-    /// published.
+    /// A page is invalid, because the index file is corrupt or because of a bug. The current batch must not
+    /// be published.
+    #[error("index page {} is corrupt: {reason}", .page.0)]
     Damaged {
-        /// Which page.
+        /// The invalid page.
         page: PageNo,
-        /// What is wrong with it.
-        what: &'static str,
+        /// A description of the problem.
+        reason: &'static str,
     },
 }
 
@@ -131,18 +125,7 @@ impl std::convert::From<Miss> for Error {
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Miss(page) => write!(f, "index page {} is not in memory", page.0),
-            Error::Damaged { page, what } => write!(f, "index page {} is damaged: {what}", page.0),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
-
-/// The version under construction, for its one writer.
+/// The writable index, which holds the version of the tree that is being built.
 #[derive(Debug)]
 pub struct Index<W> {
     pages: W,
@@ -150,66 +133,101 @@ pub struct Index<W> {
 }
 
 impl<W: WritePages> Index<W> {
-    /// The tree below `root`, which is [`Root::EMPTY`] at first and the one of the newest meta page at open.
+    /// Opens the tree at `root`, which is [`Root::EMPTY`] for a new store and otherwise comes from the newest
+    /// meta page.
     pub fn new(pages: W, root: Root) -> Index<W> {
         Index { pages, root }
     }
 
-    /// The version as it stands, to be published or written to a meta page.
+    /// Returns the root of the version being built, for publishing or for a checkpoint.
     pub fn root(&self) -> Root {
         self.root
     }
 
-    /// The page memory.
+    /// Returns the provider of the pages.
     pub fn pages(&self) -> &W {
         &self.pages
     }
 
-    /// The page memory, to publish a batch or to bring pages in.
+    /// Returns the provider of the pages mutably, to publish a batch or to load pages.
     pub fn pages_mut(&mut self) -> &mut W {
         &mut self.pages
     }
 
-    /// A look at the version as it stands, with its reads of single keys, counts and scans.
+    /// Returns a read-only view of the version being built.
     pub fn view(&self) -> IndexView<'_, W> {
         IndexView { pages: &self.pages, root: self.root }
     }
 
-    /// The newest version of `key`, a tombstone included.
+    /// Returns the newest version of `key`, which may be a tombstone.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
     pub fn get(&self, key: &[u8]) -> Result<Option<KeyEntry>, Error> {
         self.view().get(key)
     }
 
-    /// Makes `entry` the newest version of `key`. A tombstone does not count.
+    /// Sets `entry` as the newest version of `key`, and returns the kind of entry that it replaces.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `entry` is not [valid](KeyEntry::is_valid), or if the key with its table prefix exceeds
+    /// [`layout::CHAIN_MAX`].
     pub fn put(&mut self, key: &[u8], entry: &KeyEntry) -> Result<Before, Error> {
         let key = Table::Keys.key(key);
         let live = entry.is_live() || seeded::is(Bug::CountTombstones);
         write::put(&mut self.pages, &mut self.root, &key, &entry.encode(), live)
     }
 
-    /// Forgets `key`, as compaction does with a tombstone it passes.
+    /// Removes `key` from the index entirely. Reclaim does this when the key's tombstone has been compacted.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
     pub fn remove(&mut self, key: &[u8]) -> Result<Before, Error> {
         self.remove_row(Table::Keys, key)
     }
 
-    /// The value under `key` in one of the small tables.
+    /// Returns the value of the row `key` in a metadata table.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
     pub fn row(&self, table: Table, key: &[u8]) -> Result<Option<Cow<'_, [u8]>>, Error> {
         self.view().row(table, key)
     }
 
-    /// Writes a value into one of the small tables.
+    /// Inserts or replaces a row in a metadata table.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `table` is [`Table::Keys`], or if the prefixed key or the value exceeds
+    /// [`layout::CHAIN_MAX`].
     pub fn put_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<Before, Error> {
-        assert_ne!(table, Table::Keys, "keys are written with their entry");
+        assert_ne!(table, Table::Keys, "the key table must be written with Index::put");
         write::put(&mut self.pages, &mut self.root, &table.key(key), value, false)
     }
 
-    /// Removes a key from a table.
+    /// Removes the row `key` from `table`, if it exists.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
     pub fn remove_row(&mut self, table: Table, key: &[u8]) -> Result<Before, Error> {
         write::remove(&mut self.pages, &mut self.root, &table.key(key))
     }
 }
 
-/// A published version, for any number of readers.
+/// Read-only access to one version of the tree. Any number of readers may share a published version.
 #[derive(Debug)]
 pub struct IndexView<'a, R> {
     pages: &'a R,
@@ -217,30 +235,38 @@ pub struct IndexView<'a, R> {
 }
 
 impl<'a, R: ReadPages> IndexView<'a, R> {
-    /// The tree below `root`.
+    /// Creates a view of the version with this `root`.
     pub fn new(pages: &'a R, root: Root) -> IndexView<'a, R> {
         IndexView { pages, root }
     }
 
-    /// The newest version of `key`, a tombstone included.
+    /// Returns the newest version of `key`, which may be a tombstone.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
     pub fn get(&self, key: &[u8]) -> Result<Option<KeyEntry>, Error> {
         let found = read::get(self.pages, &self.root, &Table::Keys.key(key))?;
         found.map(|found| decode(found.page, &found.value)).transpose()
     }
 
-    /// How many keys of `keys` exist, in O(log n).
+    /// Returns the number of live keys in `keys`, in O(log n) time.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
     pub fn count(&self, keys: KeyRange<'_>) -> Result<u64, Error> {
         let (from, end) = bounds(keys);
         read::count(self.pages, &self.root, &from, Some(&end))
     }
 
-    /// The newest versions of `keys` in order of key, tombstones included.
+    /// Returns a scan of the newest versions of `keys` in key order, including tombstones.
     pub fn scan(&self, keys: KeyRange<'_>) -> Scan<'a, R> {
         let (from, end) = bounds(keys);
         Scan { cursor: Cursor::new(self.pages, &self.root, From::At(&from), Some(&end)) }
     }
 
-    /// The rest of a scan of `keys` that was interrupted after the key `last`.
+    /// Resumes a scan of `keys` after the key `last`.
     pub fn scan_after(&self, keys: KeyRange<'_>, last: &[u8]) -> Scan<'a, R> {
         let (from, end) = bounds(keys);
         let last = Table::Keys.key(last);
@@ -248,25 +274,33 @@ impl<'a, R: ReadPages> IndexView<'a, R> {
         Scan { cursor: Cursor::new(self.pages, &self.root, from, Some(&end)) }
     }
 
-    /// The value under `key` in a table.
+    /// Returns the value of the row `key` in `table`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
     pub fn row(&self, table: Table, key: &[u8]) -> Result<Option<Cow<'a, [u8]>>, Error> {
         Ok(read::get(self.pages, &self.root, &table.key(key))?.map(|found| found.value))
     }
 
-    /// The rows of a table whose keys begin with `prefix`, in order.
+    /// Returns a scan, in key order, of the rows of `table` whose keys start with `prefix`.
     pub fn rows(&self, table: Table, prefix: &[u8]) -> Rows<'a, R> {
         let from = table.key(prefix);
         let end = behind_prefix(&from);
         Rows { cursor: Cursor::new(self.pages, &self.root, From::At(&from), Some(&end)) }
     }
 
-    /// The rest of such a list that was interrupted after the key `last`.
+    /// Resumes a scan from [`IndexView::rows`] after the row key `last`, which must start with `prefix`.
     pub fn rows_after(&self, table: Table, prefix: &[u8], last: &[u8]) -> Rows<'a, R> {
         let end = behind_prefix(&table.key(prefix));
         Rows { cursor: Cursor::new(self.pages, &self.root, From::After(&table.key(last)), Some(&end)) }
     }
 
-    /// Walks the whole tree; see [`check::check`].
+    /// Verifies the whole tree and returns its statistics; see [`check::check`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page is not in memory, or [`Error::Corrupt`] for the first invalid page.
     pub fn check(&self) -> Result<check::Report, Error> {
         check::check(self.pages, &self.root, |_, _| {})
     }
@@ -280,14 +314,18 @@ impl<R> Clone for IndexView<'_, R> {
 
 impl<R> Copy for IndexView<'_, R> {}
 
-/// A scan of keys. After a miss it can be called again, see [`Cursor`].
+/// A scan of the key table. It keeps its position after a miss, like the [`Cursor`] that it wraps.
 pub struct Scan<'a, R> {
     cursor: Cursor<'a, R>,
 }
 
 impl<R: ReadPages> Scan<'_, R> {
-    /// The next key and its newest version.
-    #[allow(clippy::should_implement_trait)] // It lends from the cursor.
+    /// Returns the next key and its newest version, or `None` at the end of the range.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+    #[allow(clippy::should_implement_trait)] // The item borrows from the cursor.
     pub fn next(&mut self) -> Result<Option<(&[u8], KeyEntry)>, Error> {
         match self.cursor.next()? {
             Some(item) => Ok(Some((&item.key[1..], decode(item.page, &item.value)?))),
@@ -296,27 +334,31 @@ impl<R: ReadPages> Scan<'_, R> {
     }
 }
 
-/// A key of a small table, without the table's byte, and its value.
+/// One row of a metadata table: its key, without the table's prefix byte, and its value.
 pub type Row<'a> = (&'a [u8], Cow<'a, [u8]>);
 
-/// A list of rows. After a miss it can be called again, see [`Cursor`].
+/// A scan of a metadata table. It keeps its position after a miss, like the [`Cursor`] that it wraps.
 pub struct Rows<'a, R> {
     cursor: Cursor<'a, R>,
 }
 
 impl<R: ReadPages> Rows<'_, R> {
-    /// The next row.
-    #[allow(clippy::should_implement_trait)] // It lends from the cursor.
+    /// Returns the next row, or `None` after the last one.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+    #[allow(clippy::should_implement_trait)] // The item borrows from the cursor.
     pub fn next(&mut self) -> Result<Option<Row<'_>>, Error> {
         Ok(self.cursor.next()?.map(|item| (&item.key[1..], item.value)))
     }
 }
 
 fn decode(page: PageNo, value: &[u8]) -> Result<KeyEntry, Error> {
-    KeyEntry::decode(value).ok_or(Error::Damaged { page, what: "a value of the key table is no entry" })
+    KeyEntry::decode(value).ok_or(Error::Damaged { page, reason: "an entry of the key table is malformed" })
 }
 
-/// First tree key of a set and first one behind it.
+/// Converts a key range to tree keys: the inclusive start and the exclusive end.
 fn bounds(keys: KeyRange<'_>) -> (TreeKey, TreeKey) {
     let end = match keys.end {
         RangeEnd::Single => Table::Keys.key_of_parts(keys.key, &[0]),
@@ -326,11 +368,12 @@ fn bounds(keys: KeyRange<'_>) -> (TreeKey, TreeKey) {
     (Table::Keys.key(keys.key), end)
 }
 
-/// The first tree key behind all that begin with `prefix`, whose first byte is a table's.
+/// Returns the smallest tree key above all keys that start with `prefix`. The first byte of `prefix` must be
+/// a table prefix.
 fn behind_prefix(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while end.pop_if(|last| *last == u8::MAX).is_some() {}
-    let last = end.last_mut().expect("no table's byte is the greatest");
+    let last = end.last_mut().expect("no table has the prefix byte 0xff");
     *last += 1;
     end
 }

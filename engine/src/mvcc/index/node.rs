@@ -1,7 +1,8 @@
-//! One leaf or inner page: a checked view, a search, and the edits that need no other byte to move.
+//! Access to a single leaf or inner page: validation, search, and edits that do not move other entries.
 //!
-//! `Node::open` checks what holds for the page as a whole, `Node::entry` what holds for one entry, each time:
-//! a page may be any bytes and still only gives `Error::Damaged`. Edits that rearrange a page are in `items`.
+//! [`Node::open`] validates the page header, and [`Node::entry`] validates each entry whenever it is read. A
+//! page with arbitrary contents therefore causes [`Error::Corrupt`] and never a panic. Edits that rearrange a
+//! page are in `items`.
 
 use std::cmp::Ordering;
 use std::hint::black_box;
@@ -17,35 +18,35 @@ use crate::pager::page::{PAGE_SIZE, Page, PageNo, ReadPages};
 
 const CACHE_LINE: usize = 64;
 
-/// A leaf or inner page.
+/// A read-only view of a leaf or inner page whose header has been validated.
 #[derive(Clone, Copy)]
 pub(super) struct Node<'a> {
     no: PageNo,
     page: &'a Page,
-    /// Where entries begin.
+    /// Offset of the lowest entry.
     heap: usize,
     slots: &'a [[u8; SLOT]],
     prefix: &'a [u8],
 }
 
-/// One entry of a page, as slices of it.
+/// One decoded entry, which borrows from its page.
 #[derive(Clone, Copy)]
 pub(super) struct Entry<'a> {
     head: [u8; HEAD],
-    /// Bytes of the key in the page behind the prefix.
+    /// Number of key bytes after the prefix that are stored in the page, including the head.
     suffix_len: usize,
-    /// Those of them behind the head.
+    /// The key bytes in the page that follow the head.
     rest: &'a [u8],
     pub tail: Option<Chain>,
     pub payload: Payload<'a>,
 }
 
-/// What an entry says about its key.
+/// The data stored under a key: a value in a leaf, or a child pointer in an inner page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Payload<'a> {
     pub bytes: &'a [u8],
     pub live: bool,
-    /// The bytes are a [`Chain`] that holds the real ones.
+    /// Whether `bytes` is an encoded [`Chain`] that refers to the actual value.
     pub chained: bool,
 }
 
@@ -54,12 +55,12 @@ impl Payload<'_> {
         Payload { bytes, live: false, chained: false }
     }
 
-    /// Where the real bytes are when they are not here.
+    /// Returns the overflow chain that holds the value, or `None` if the value is inline.
     pub fn chain(&self, page: PageNo) -> Result<Option<Chain>, Error> {
         match self.bytes.try_into() {
             _ if !self.chained => Ok(None),
             Ok(chain) => Ok(Some(Chain::decode(chain))),
-            Err(_) => Err(Error::Damaged { page, what: "a chained value is no chain" }),
+            Err(_) => Err(Error::Damaged { page, reason: "an overflow reference has the wrong length" }),
         }
     }
 }
@@ -67,9 +68,9 @@ impl Payload<'_> {
 impl<'a> Node<'a> {
     #[inline]
     pub fn open(no: PageNo, page: &'a Page) -> Result<Node<'a>, Error> {
-        let damaged = |what| Err(Error::Damaged { page: no, what });
+        let damaged = |reason| Err(Error::Damaged { page: no, reason });
         if page[FORMAT] != FORMAT_VERSION || !matches!(page[KIND], LEAF | INNER) {
-            return damaged("not a tree page of this format");
+            return damaged("not a leaf or inner page of a known format");
         }
         let prefix_len = u16_at(page, PREFIX_LEN);
         if prefix_len > PREFIX_MAX {
@@ -77,7 +78,7 @@ impl<'a> Node<'a> {
         }
         let (heap, count) = (u16_at(page, HEAP), u16_at(page, COUNT));
         let Some(slots) = page.get(PREFIX + prefix_len..PREFIX + prefix_len + count * SLOT) else {
-            return damaged("slots reach outside the page");
+            return damaged("the slots extend past the end of the page");
         };
         if PREFIX + prefix_len + slots.len() > heap || heap > PAGE_SIZE {
             return damaged("slots and entries overlap");
@@ -101,37 +102,39 @@ impl<'a> Node<'a> {
         self.prefix
     }
 
-    fn damaged(&self, what: &'static str) -> Error {
-        Error::Damaged { page: self.no, what }
+    fn damaged(&self, reason: &'static str) -> Error {
+        Error::Damaged { page: self.no, reason }
     }
 
-    /// Where slots end and entries begin: what is between has no meaning.
+    /// Returns the byte range of the free space between the slots and the entries. Its contents are
+    /// undefined.
     pub fn gap_range(&self) -> std::ops::Range<usize> {
         self.heap - self.gap()..self.heap
     }
 
-    /// Bytes between slots and entries.
+    /// Returns the size of the contiguous free space between the slots and the entries, in bytes.
     pub fn gap(&self) -> usize {
         self.heap - PREFIX - self.prefix.len() - self.slots.len() * SLOT
     }
 
-    /// Bytes that slots, entries and prefix take, those of removed entries left out.
+    /// Returns the bytes used by the prefix, the slots and the entries, not counting removed entries.
     pub fn used(&self) -> usize {
         CAPACITY.saturating_sub(self.gap() + u16_at(self.page, GARBAGE))
     }
 
-    /// The entry in slot `i`, which is below [`Node::count`].
+    /// Decodes the entry in slot `i`, which must be less than [`Node::count`].
     #[inline(always)]
     pub fn entry(&self, i: usize) -> Result<Entry<'a>, Error> {
-        self.decode(&self.slots[i]).ok_or_else(|| self.damaged("an entry reaches outside its page"))
+        self.decode(&self.slots[i])
+            .ok_or_else(|| self.damaged("an entry extends outside the entry area of its page"))
     }
 
-    // Inlined, a search makes of an entry only what its comparison needs: a third of its time.
+    // Inlining lets a search decode only the fields that it compares, which saves a third of its time.
     #[inline(always)]
     fn decode(&self, slot: &[u8; SLOT]) -> Option<Entry<'a>> {
         let [h0, h1, h2, h3, offset @ ..] = *slot;
         let at = usize::from(u16::from_le_bytes(offset));
-        // Edits in place rely on it that no entry reaches into header or slots.
+        // In-place edits rely on this check that no entry overlaps the header or the slots.
         let body = if at < self.heap { None } else { self.page.get(at..) }?;
         let (&[k0, k1, p0, p1], body) = body.split_first_chunk::<ENTRY_HEADER>()?;
         let (key, payload) = (u16::from_le_bytes([k0, k1]), u16::from_le_bytes([p0, p1]));
@@ -149,14 +152,18 @@ impl<'a> Node<'a> {
         Some(Entry { head: [h0, h1, h2, h3], suffix_len, rest, tail, payload })
     }
 
-    /// The child in slot `i` of an inner page.
+    /// Decodes the child pointer in slot `i` of an inner page.
     pub fn child(&self, i: usize) -> Result<Child, Error> {
         let payload = self.entry(i)?.payload;
-        let bytes = payload.bytes.try_into().map_err(|_| self.damaged("an inner entry is no child"))?;
+        let bytes =
+            payload.bytes.try_into().map_err(|_| self.damaged("an inner entry is not a child pointer"))?;
         Ok(Child::decode(bytes))
     }
 
-    /// Where `key` is (`Ok`) or belongs (`Err`). In an inner page never slot 0, whose separator is below everything.
+    /// Finds `key` as a binary search does: the inner `Ok` holds its slot, and the inner `Err` the slot where
+    /// it would be inserted.
+    ///
+    /// In an inner page the result is never slot 0, whose separator sorts before every key.
     pub fn search<R: ReadPages>(&self, pages: &R, key: &[u8]) -> Result<Result<usize, usize>, Error> {
         let first = usize::from(!self.is_leaf());
         let Some(suffix) = key.strip_prefix(self.prefix) else {
@@ -164,11 +171,13 @@ impl<'a> Node<'a> {
         };
         let want = u32::from_be_bytes(head(suffix));
         let head_of = |slot: &[u8; SLOT]| u32::from_be_bytes([slot[0], slot[1], slot[2], slot[3]]);
-        // A slot of each cache line, so that they come from memory side by side and not one with each step of the search.
+        // Prefetch: read one slot in each cache line, so that the lines load in parallel rather than one per
+        // step of the binary search.
         black_box(self.slots.iter().step_by(CACHE_LINE / SLOT).fold(0, |all, slot| all | slot[0]));
         let mut low = first + self.slots[first..].partition_point(|slot| head_of(slot) < want);
         let mut high = low;
-        // Most often one entry at most has this head; the prefix of a page that spans a border can be short, though.
+        // Usually at most one entry has this head. Many can share it if the page spans two groups of keys and
+        // so has a short prefix.
         if self.slots.get(low).is_some_and(|slot| head_of(slot) == want) {
             high += self.slots[low..].partition_point(|slot| head_of(slot) == want);
         }
@@ -183,12 +192,12 @@ impl<'a> Node<'a> {
         Ok(Err(low))
     }
 
-    /// The slot of the child that `key` is below; this is an inner page.
+    /// Returns the slot of the child whose subtree would contain `key`. The node must be an inner page.
     pub fn route<R: ReadPages>(&self, pages: &R, key: &[u8]) -> Result<usize, Error> {
         Ok(self.search(pages, key)?.unwrap_or_else(|behind| behind - 1))
     }
 
-    /// Replaces `out` by the stem of the key in slot `i`.
+    /// Replaces the contents of `out` with the stem of the key in slot `i`.
     pub fn stem(&self, i: usize, out: &mut Vec<u8>) -> Result<(), Error> {
         let entry = self.entry(i)?;
         out.clear();
@@ -197,7 +206,8 @@ impl<'a> Node<'a> {
         Ok(())
     }
 
-    /// Replaces `out` by the key in slot `i`.
+    /// Replaces the contents of `out` with the full key in slot `i`, reading its overflow pages if it has
+    /// any.
     pub fn key<R: ReadPages>(&self, pages: &R, i: usize, out: &mut Vec<u8>) -> Result<(), Error> {
         self.stem(i, out)?;
         match self.entry(i)?.tail {
@@ -206,7 +216,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Live keys in or below slots `range`.
+    /// Returns the number of live keys in the slots of `range`, or below them for an inner page.
     pub fn live(&self, range: std::ops::Range<usize>) -> Result<u64, Error> {
         let mut sum = 0u64;
         for i in range {
@@ -221,26 +231,27 @@ impl<'a> Node<'a> {
 }
 
 impl Entry<'_> {
-    /// Appends the key's bytes behind the prefix that are in the page.
+    /// Appends to `out` the key bytes after the prefix that are stored in the page.
     pub fn append_suffix(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.head[..self.suffix_len.min(HEAD)]);
         out.extend_from_slice(self.rest);
     }
 
-    /// Bytes the entry takes with its slot.
+    /// Returns the size of the entry including its slot, in bytes.
     pub fn size(&self) -> usize {
         let tail = if self.tail.is_some() { CHAIN } else { 0 };
         SLOT + ENTRY_HEADER + self.payload.bytes.len() + tail + self.rest.len()
     }
 
-    /// Orders the entry's key against one with the same head, given in whole and behind the prefix.
+    /// Compares the entry's key with `key`, which has the same head. `suffix` is `key` without the page's
+    /// prefix.
     #[inline(always)]
     fn compare<R: ReadPages>(&self, pages: &R, suffix: &[u8], key: &[u8]) -> Result<Ordering, Error> {
         let in_page = match self.tail {
             None => suffix,
             Some(_) => &suffix[..suffix.len().min(self.suffix_len)],
         };
-        // Keys shorter than a head are padded by zeroes; their length tells "a" from "a\0".
+        // Heads are padded with zeroes, so the length is needed to distinguish "a" from "a\0".
         let order = self.rest.cmp(in_page.get(HEAD..).unwrap_or_default());
         let order = order.then(self.suffix_len.cmp(&in_page.len()));
         match self.tail {
@@ -250,14 +261,14 @@ impl Entry<'_> {
     }
 }
 
-/// A key on its way into a page: the part for the page, and where the rest is.
+/// A key to be stored in a page: its stem, and the overflow chain of its tail if it has one.
 #[derive(Clone, Copy)]
 pub(super) struct NewKey<'a> {
     pub stem: &'a [u8],
     pub tail: Option<Chain>,
 }
 
-/// Makes `page` an empty page of this kind.
+/// Initializes `page` as an empty page of this kind with the given key prefix.
 pub(super) fn init(page: &mut Page, kind: u8, prefix: &[u8]) {
     page[KIND] = kind;
     page[FORMAT] = FORMAT_VERSION;
@@ -269,13 +280,14 @@ pub(super) fn init(page: &mut Page, kind: u8, prefix: &[u8]) {
     set_u16(page, PREFIX_LEN, prefix.len());
 }
 
-/// Bytes an entry takes with its slot in a page with this prefix.
+/// Returns the size of an entry including its slot, in a page whose prefix has `prefix_len` bytes.
 pub(super) fn size(stem_len: usize, prefix_len: usize, has_tail: bool, payload_len: usize) -> usize {
     let rest = stem_len.saturating_sub(prefix_len + HEAD);
     SLOT + ENTRY_HEADER + payload_len + if has_tail { CHAIN } else { 0 } + rest
 }
 
-/// Puts an entry into slot `i` of a page whose gap is large enough.
+/// Inserts an entry at slot `i`. The page must have enough contiguous free space, and the key must start with
+/// its prefix.
 pub(super) fn insert(page: &mut Page, i: usize, key: NewKey<'_>, payload: Payload<'_>) {
     let (count, heap, prefix) = (u16_at(page, COUNT), u16_at(page, HEAP), u16_at(page, PREFIX_LEN));
     let suffix = key.stem.get(prefix..).unwrap_or_default();
@@ -301,7 +313,8 @@ pub(super) fn insert(page: &mut Page, i: usize, key: NewKey<'_>, payload: Payloa
     set_u16(page, COUNT, count + 1);
 }
 
-/// Takes the entry out of slot `i`; `size` is its [`Entry::size`].
+/// Removes slot `i`. `size` is the entry's [`Entry::size`]; its bytes count as garbage until the page is
+/// rewritten.
 pub(super) fn remove(page: &mut Page, i: usize, size: usize) {
     let count = u16_at(page, COUNT);
     let (slot, end) = (slot_at(page, i), slot_at(page, count));
@@ -310,7 +323,7 @@ pub(super) fn remove(page: &mut Page, i: usize, size: usize) {
     set_u16(page, GARBAGE, (u16_at(page, GARBAGE) + size - SLOT).min(PAGE_SIZE));
 }
 
-/// Overwrites the payload in slot `i` by one of the same length; the entry was decoded before.
+/// Overwrites the payload in slot `i` with one of the same length. The caller must have validated the entry.
 pub(super) fn set_payload(page: &mut Page, i: usize, payload: Payload<'_>) {
     let at = u16_at(page, slot_at(page, i) + HEAD);
     page[at + 2..at + ENTRY_HEADER].copy_from_slice(&payload_word(payload).to_le_bytes());
@@ -323,7 +336,8 @@ fn payload_word(payload: Payload<'_>) -> u16 {
     payload.bytes.len() as u16 | flag(payload.live, LIVE) | flag(payload.chained, CHAINED)
 }
 
-/// The new key's part for the page; its tail, when it has one, gets its chain later.
+/// Splits `key` into stem and tail for planning an insertion. The tail's chain is a placeholder until its
+/// pages are allocated.
 pub(super) fn new_key(key: &[u8]) -> NewKey<'_> {
     let tail = tail(key).map(|tail| Chain { page: PageNo(0), len: tail.len() as u32 });
     NewKey { stem: stem(key), tail }

@@ -1,7 +1,8 @@
-//! Chains of overflow pages: the tails of long keys, and long values.
+//! Chains of overflow pages, which hold long values and the tails of long keys.
 //!
-//! A chain is written once, belongs to exactly one entry of a tree version, moves with that entry when pages split
-//! or merge, and is retired as a whole. Its length is in the entry, so a walk over a damaged list ends.
+//! A chain is written once and belongs to exactly one entry in each version of the tree. It stays with that
+//! entry when pages split or merge, and is retired as a whole. The entry stores the chain's length, so
+//! reading a corrupt list always terminates.
 
 use std::cmp::Ordering;
 
@@ -12,7 +13,7 @@ use super::layout::{
 };
 use crate::pager::page::{PageNo, ReadPages, WritePages};
 
-/// Walks the parts of a chain in order.
+/// Iterates over the pages of a chain, yielding each page's number and data.
 pub(super) struct Chunks<'a, R> {
     pages: &'a R,
     next: PageNo,
@@ -27,22 +28,22 @@ impl<'a, R: ReadPages> Chunks<'a, R> {
     fn read(&mut self) -> Result<(PageNo, &'a [u8]), Error> {
         let no = self.next;
         let page = self.pages.page(no)?;
-        let damaged = |what| Err(Error::Damaged { page: no, what });
+        let damaged = |reason| Err(Error::Damaged { page: no, reason });
         if page[KIND] != OVERFLOW || page[FORMAT] != FORMAT_VERSION {
-            return damaged("not an overflow page of this format");
+            return damaged("not an overflow page of a known format");
         }
         if self.left > CHAIN_MAX {
-            return damaged("the chain is longer than any key or value");
+            return damaged("the overflow chain exceeds the maximum length");
         }
         let len = u16_at(page, CHUNK_LEN);
         if len != self.left.min(CHUNK) {
-            return damaged("an overflow page holds another part than its chain needs");
+            return damaged("the length of an overflow page does not match its chain");
         }
         let [a, b, c, d] = [0, 1, 2, 3].map(|i| page[CHUNK_NEXT + i]);
         self.next = PageNo(u32::from_le_bytes([a, b, c, d]));
         self.left -= len;
         if (self.left == 0) != (self.next.0 == 0) {
-            return damaged("the chain does not end where its length says");
+            return damaged("the overflow chain does not end at its recorded length");
         }
         Ok((no, &page[CHUNK_DATA..CHUNK_DATA + len]))
     }
@@ -64,7 +65,7 @@ pub(super) fn read<R: ReadPages>(pages: &R, chain: Chain, out: &mut Vec<u8>) -> 
     Ok(())
 }
 
-/// Orders the chain's bytes against `other`, reading no further than the first difference.
+/// Compares the chain's bytes with `other`, reading pages only up to the first difference.
 pub(super) fn compare<R: ReadPages>(pages: &R, chain: Chain, mut other: &[u8]) -> Result<Ordering, Error> {
     for chunk in Chunks::new(pages, chain) {
         let (_, chunk) = chunk?;
@@ -77,7 +78,7 @@ pub(super) fn compare<R: ReadPages>(pages: &R, chain: Chain, mut other: &[u8]) -
     Ok(if other.is_empty() { Ordering::Equal } else { Ordering::Less })
 }
 
-/// Adds the numbers of the chain's pages to `out`.
+/// Appends the page numbers of the chain to `out`.
 pub(super) fn collect<R: ReadPages>(pages: &R, chain: Chain, out: &mut Vec<PageNo>) -> Result<(), Error> {
     for chunk in Chunks::new(pages, chain) {
         out.push(chunk?.0);
@@ -85,10 +86,10 @@ pub(super) fn collect<R: ReadPages>(pages: &R, chain: Chain, out: &mut Vec<PageN
     Ok(())
 }
 
-/// Writes `bytes` as a new chain; they are not empty and at most [`CHAIN_MAX`].
+/// Writes `bytes` to a new chain. The length must be between 1 and [`CHAIN_MAX`].
 pub(super) fn store<W: WritePages>(pages: &mut W, bytes: &[u8]) -> Chain {
-    assert!(!bytes.is_empty() && bytes.len() <= CHAIN_MAX, "a chain of {} bytes", bytes.len());
-    // From the end, because a page names its successor.
+    assert!(!bytes.is_empty() && bytes.len() <= CHAIN_MAX, "invalid overflow chain length {}", bytes.len());
+    // Write the last page first, because each page stores the number of its successor.
     let mut next = PageNo(0);
     for chunk in bytes.chunks(CHUNK).rev() {
         let no = pages.allocate();

@@ -1,7 +1,8 @@
-//! Reading a version of the tree: a key, the number of live keys in a range, the path to a key.
+//! Lookups in one version of the tree: a single key, the number of live keys in a range, and the path to a
+//! key.
 //!
-//! Every function walks down from the root and has no state, so after `Error::Miss` the caller brings the page in
-//! and calls again.
+//! Every function descends from the root and keeps no state. After [`Error::Miss`], the caller loads the page
+//! and calls the function again.
 
 use std::borrow::Cow;
 
@@ -10,18 +11,22 @@ use super::node::{Node, Payload};
 use super::{Error, Root, overflow};
 use crate::pager::page::{PageNo, ReadPages};
 
-/// An entry that was found.
+/// The result of looking up a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found<'a> {
-    /// The leaf it is in, for error reports.
+    /// The leaf that holds the entry, for error reports.
     pub page: PageNo,
-    /// The value: in its page, or put together when it was too long for one.
+    /// The value. It is borrowed from the leaf, or owned if it had to be assembled from overflow pages.
     pub value: Cow<'a, [u8]>,
-    /// Whether the key counts.
+    /// Whether the entry counts as a live key.
     pub live: bool,
 }
 
-/// The entry of `key`.
+/// Looks up the tree key `key`.
+///
+/// # Errors
+///
+/// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
 pub fn get<'a, R: ReadPages>(pages: &'a R, root: &Root, key: &[u8]) -> Result<Option<Found<'a>>, Error> {
     let Some((no, leaf)) = leaf_of(pages, root, key)? else { return Ok(None) };
     match leaf.search(pages, key)? {
@@ -30,6 +35,7 @@ pub fn get<'a, R: ReadPages>(pages: &'a R, root: &Root, key: &[u8]) -> Result<Op
     }
 }
 
+/// Reads the value of a leaf entry, following its overflow chain if it has one.
 pub(super) fn found<'a, R: ReadPages>(
     pages: &'a R,
     no: PageNo,
@@ -62,7 +68,12 @@ fn leaf_of<'a, R: ReadPages>(
     Ok(Some((no, open(pages, no, true)?)))
 }
 
-/// Live keys at or above `from` and below `to`; without `to`, to the end. Visits one path for each bound.
+/// Counts the live keys in `from..to`, or from `from` to the end if `to` is `None`. It descends once for each
+/// bound.
+///
+/// # Errors
+///
+/// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
 pub fn count<R: ReadPages>(pages: &R, root: &Root, from: &[u8], to: Option<&[u8]>) -> Result<u64, Error> {
     let below_to = match to {
         Some(to) if to <= from => return Ok(0),
@@ -72,6 +83,7 @@ pub fn count<R: ReadPages>(pages: &R, root: &Root, from: &[u8], to: Option<&[u8]
     Ok(below_to.saturating_sub(live_below(pages, root, from)?))
 }
 
+/// Counts the live keys that are less than `key`.
 fn live_below<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<u64, Error> {
     let mut sum = 0u64;
     let mut no = root.page;
@@ -89,26 +101,29 @@ fn live_below<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<u64, E
     Ok(sum)
 }
 
-/// Opens a page that must be a leaf or must be an inner page.
+/// Opens a page and checks that it is a leaf if `leaf` is set, and an inner page otherwise.
 pub(super) fn open<R: ReadPages>(pages: &R, no: PageNo, leaf: bool) -> Result<Node<'_>, Error> {
     let node = Node::open(no, pages.page(no)?)?;
     if node.is_leaf() != leaf {
-        return Err(Error::Damaged { page: no, what: "leaves are not all at one height" });
+        return Err(Error::Damaged {
+            page: no,
+            reason: "the page kind does not match its level in the tree",
+        });
     }
     Ok(node)
 }
 
-/// What is wrong with a page that is reached on two ways.
-pub(super) const TWICE: &str = "the page is reached twice";
+/// The corruption reason for a page that the tree references more than once.
+pub(super) const TWICE: &str = "the page is referenced more than once";
 
-/// The pages from the root to a leaf, each with the slot taken in it.
+/// The pages from the root down to a leaf, each with the slot that was followed in it.
 #[derive(Clone, Copy)]
 pub(super) struct Path {
     steps: [Step; HEIGHT_MAX],
     len: usize,
 }
 
-/// One page of a [`Path`].
+/// One page of a [`Path`] and the slot that was followed in it.
 #[derive(Clone, Copy)]
 pub(super) struct Step {
     pub page: PageNo,
@@ -118,12 +133,14 @@ pub(super) struct Step {
 impl Path {
     pub const EMPTY: Path = Path { steps: [Step { page: PageNo(0), slot: 0 }; HEIGHT_MAX], len: 0 };
 
+    /// Appends a step. Fails if the page is already on the path or the path is too long, so a corrupt tree
+    /// cannot cause a loop.
     pub fn push(&mut self, step: Step) -> Result<(), Error> {
         if self.iter().any(|above| above.page == step.page) {
-            return Err(Error::Damaged { page: step.page, what: TWICE });
+            return Err(Error::Damaged { page: step.page, reason: TWICE });
         }
         let Some(place) = self.steps.get_mut(self.len) else {
-            return Err(Error::Damaged { page: step.page, what: "the tree is too high" });
+            return Err(Error::Damaged { page: step.page, reason: "the tree exceeds the maximum height" });
         };
         *place = step;
         self.len += 1;
@@ -150,8 +167,10 @@ impl std::ops::DerefMut for Path {
     }
 }
 
-/// Walks to the leaf of `key`. The last step's slot is where the key is or belongs, `true` when it is there.
-/// The tree is not empty.
+/// Descends to the leaf for `key`, and returns the path and whether the key exists. The tree must not be
+/// empty.
+///
+/// The slot of the last step is where the key is stored or would be inserted.
 pub(super) fn walk<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<(Path, bool), Error> {
     let mut path = Path::EMPTY;
     let mut no = root.page;

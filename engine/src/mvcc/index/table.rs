@@ -1,34 +1,35 @@
-//! One tree for everything durable: each table is the keys behind one prefix byte.
+//! Divides the tree into tables, each of which consists of the keys that start with one prefix byte.
 //!
-//! A single root therefore switches keys, leases, users, members, alarms and the history's manifest together. The
-//! bytes are part of the format: a new table takes a new one, and none is ever used again for something else.
+//! Because all tables share one tree, a single root switches keys, leases, users, members, alarms and the
+//! list of history chunks atomically. The prefix bytes are part of the on-disk format. A new table must take
+//! a new byte, and no byte may be reused.
 
 use super::layout::CHAIN_MAX;
 
-/// A table, by its prefix byte.
+/// A table in the index. The discriminant is the table's prefix byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Table {
-    /// Alarms raised, by member and kind.
+    /// Active alarms, keyed by member ID and kind.
     Alarm = b'a',
-    /// Users, roles and the auth revision.
+    /// Users, roles and the revision of the auth store.
     Auth = b'A',
-    /// The history's segments, by number.
+    /// The finished chunks of the history, keyed by first sequence number.
     HistorySegment = b'h',
-    /// The newest version of every key; the only table with live keys.
+    /// The newest version of every key. This is the only table whose entries can count as live.
     Keys = b'k',
-    /// Leases, by id.
+    /// Leases, keyed by lease ID.
     Lease = b'l',
-    /// Keys attached to leases, by lease and key.
+    /// The attachments of keys to leases, keyed by lease ID and key.
     LeaseKeys = b'L',
-    /// Members of the cluster, by id.
+    /// Cluster members, keyed by member ID.
     Member = b'm',
-    /// Single values, by name: revision, compaction, applied index, configuration.
+    /// Single named values: the format version, the Raft configuration and the state of reclaim.
     Misc = b'x',
 }
 
 impl Table {
-    /// All tables, in order of their bytes.
+    /// All tables, in ascending order of prefix byte.
     pub const ALL: [Table; 8] = [
         Table::Auth,
         Table::LeaseKeys,
@@ -40,23 +41,33 @@ impl Table {
         Table::Misc,
     ];
 
-    /// The byte in front of every key of the table.
+    /// Returns the byte that precedes every key of this table in the tree.
     pub fn byte(self) -> u8 {
         self as u8
     }
 
-    /// The tree key of `key`.
+    /// Returns the tree key for `key` in this table.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the tree key would exceed [`CHAIN_MAX`] bytes.
     pub fn key(self, key: &[u8]) -> TreeKey {
         TreeKey::new(self, &[key])
     }
 
-    /// The tree key of a key in two parts, as a lease and what is attached to it.
+    /// Returns the tree key for the concatenation of `first` and `second`, such as a lease ID and an attached
+    /// key.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the tree key would exceed [`CHAIN_MAX`] bytes.
     pub fn key_of_parts(self, first: &[u8], second: &[u8]) -> TreeKey {
         TreeKey::new(self, &[first, second])
     }
 }
 
-/// A key of the tree: the table's byte, then the table's own key. Short ones, which most are, cost no allocation.
+/// A key in the tree: a table's prefix byte followed by the key within that table. Short keys need no heap
+/// allocation.
 #[derive(Clone, Debug)]
 pub struct TreeKey(Repr);
 
@@ -67,7 +78,7 @@ enum Repr {
 }
 
 impl TreeKey {
-    /// The first tree key behind the table.
+    /// Returns the exclusive upper bound of the tree keys of `table`.
     pub fn end_of(table: Table) -> TreeKey {
         let mut bytes = [0; SHORT];
         bytes[0] = table.byte() + 1;
@@ -76,7 +87,7 @@ impl TreeKey {
 
     fn new(table: Table, parts: &[&[u8]]) -> TreeKey {
         let len = 1 + parts.iter().map(|part| part.len()).sum::<usize>();
-        assert!(len <= CHAIN_MAX, "a key of {len} bytes passed admission");
+        assert!(len <= CHAIN_MAX, "a key of {len} bytes exceeds the limit and should have been rejected");
         if len > SHORT {
             let mut bytes = Vec::with_capacity(len);
             bytes.push(table.byte());
@@ -105,7 +116,7 @@ impl std::ops::Deref for TreeKey {
     }
 }
 
-/// Longest tree key kept in place, in bytes.
+/// Maximum length of a tree key that is stored inline, in bytes.
 const SHORT: usize = 127;
 
 #[cfg(test)]
@@ -113,14 +124,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_are_apart_and_in_order() {
+    fn tables_are_ordered_and_do_not_overlap() {
         for pair in Table::ALL.windows(2) {
             assert!(*TreeKey::end_of(pair[0]) <= *pair[1].key(b""), "{pair:?}");
         }
     }
 
     #[test]
-    fn tree_keys_are_the_byte_and_the_parts() {
+    fn tree_key_is_the_table_prefix_followed_by_the_parts() {
         for len in [0, 1, SHORT - 2, SHORT - 1, SHORT, 3000] {
             let key = vec![7; len];
             assert_eq!(Table::Keys.key(&key)[..], [&b"k"[..], &key].concat(), "{len}");

@@ -1,11 +1,12 @@
-//! Changing the tree: put and remove, on pages private to the batch.
+//! Inserts, updates and removes entries, copying pages on write.
 //!
-//! An operation has two halves. The first only reads: it walks down, decides what will happen and looks at every page
-//! that needs. `Error::Miss` comes from there, so nothing was changed and the caller simply tries again. The second
-//! half changes pages; what it reads the first half has seen, and a page that was in memory stays there until the
-//! operation returns. `Error::Damaged` may come from either half and ends the batch.
+//! Each operation has two phases. The read phase descends the tree, plans the edit, and reads every page that
+//! the edit needs. Only this phase can return [`Error::Miss`], so nothing has changed at that point and the
+//! caller can simply retry. The write phase then modifies pages. It reads only pages that the read phase has
+//! seen, and those stay in memory until the operation returns. Either phase can return [`Error::Corrupt`],
+//! after which the batch must be abandoned.
 //!
-//! A removal ends with a merge of pages that became too empty (`merge`).
+//! A removal finishes by merging pages that have become underfull; see `merge`.
 
 use super::layout::{CHAIN, Chain, Child, INNER, LEAF, SLOT, VALUE_INLINE_MAX, common, stem, tail};
 use super::node::{self, NewKey, Node, Payload};
@@ -13,14 +14,14 @@ use super::read::{Path, Step, open, walk};
 use super::{Error, Root, items::Items, merge, overflow};
 use crate::pager::page::{PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 
-/// What there was at a key before it was changed.
+/// The kind of entry that a key had before it was written or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Before {
-    /// No entry.
+    /// The key had no entry.
     Absent,
-    /// An entry that did not count.
+    /// The key had an entry that was not live, such as a tombstone or a metadata row.
     Dead,
-    /// A live key.
+    /// The key had a live entry.
     Live,
 }
 
@@ -30,23 +31,30 @@ impl Before {
     }
 }
 
-/// What happens to the leaf.
+/// The planned change to the leaf.
 enum Edit {
-    /// The payload changes in place.
+    /// The new payload has the same length as the old one and overwrites it in place.
     Overwrite,
-    /// The entry moves within the page; this many bytes of it stay behind.
+    /// The entry is removed and inserted again in the same page. `old_size` is the size of the old entry.
     Replace { old_size: usize, tail: Option<Chain> },
-    /// There is room for the new entry.
+    /// The new entry fits in the page's free space.
     Insert,
-    /// There is room when the page is compacted.
+    /// The entry fits once the page is rewritten, which drops garbage and recomputes the prefix.
     Rewrite(Items),
-    /// There is none.
+    /// The entry does not fit, so the leaf is split before entry `cut`.
     Split { items: Items, cut: usize, separator: Vec<u8> },
 }
 
-/// Writes `value` under `key`; `live` says whether the key counts.
+/// Stores `value` under the tree key `key`, and updates `root`. `live` says whether the entry counts as a
+/// live key.
 ///
-/// Both are at most [`CHAIN_MAX`](super::layout::CHAIN_MAX) bytes, which is the caller's duty.
+/// # Errors
+///
+/// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+///
+/// # Panics
+///
+/// May panic if the key or the value is longer than [`CHAIN_MAX`](super::layout::CHAIN_MAX).
 pub fn put<W: WritePages>(
     pages: &mut W,
     root: &mut Root,
@@ -55,7 +63,7 @@ pub fn put<W: WritePages>(
     live: bool,
 ) -> Result<Before, Error> {
     let chained = value.len() > VALUE_INLINE_MAX;
-    // The place of the chain is known only after the half that may miss.
+    // Plan with a placeholder for the overflow chain, because pages may be allocated only in the write phase.
     let planned = Payload { bytes: if chained { &[0; CHAIN] } else { value }, live, chained };
     if root.height == 0 {
         plant(pages, root);
@@ -71,6 +79,7 @@ pub fn put<W: WritePages>(
     }
     let edit = plan(pages, step, &leaf, found, key, planned)?;
 
+    // The write phase starts here. `delta` is the change in live keys: 1, 0, or -1 in wrapping arithmetic.
     let delta = u64::from(live).wrapping_sub(u64::from(before == Before::Live));
     own_path(pages, root, &mut path, delta)?;
     root.entries += u64::from(!found);
@@ -82,13 +91,15 @@ pub fn put<W: WritePages>(
     Ok(before)
 }
 
-/// Makes the first page of an empty tree.
+/// Creates the first leaf of an empty tree.
 fn plant<W: WritePages>(pages: &mut W, root: &mut Root) {
     let no = pages.allocate();
     node::init(pages.page_mut(no), LEAF, &[]);
     *root = Root { page: no, height: 1, live: 0, entries: 0 };
 }
 
+/// Chooses the cheapest edit that stores `payload` under `key` at `step`. `found` says whether the key
+/// already exists.
 fn plan<R: ReadPages>(
     pages: &R,
     step: Step,
@@ -119,7 +130,7 @@ fn plan<R: ReadPages>(
     if items.fit(LEAF, 0) {
         return Ok(Edit::Rewrite(items));
     }
-    let damaged = |what| Error::Damaged { page: step.page, what };
+    let damaged = |reason| Error::Damaged { page: step.page, reason };
     let cut = items.cut(LEAF, step.slot).ok_or_else(|| damaged(OVERFULL))?;
     let separator = {
         let new_at = (!found).then_some(step.slot);
@@ -131,7 +142,8 @@ fn plan<R: ReadPages>(
     Ok(Edit::Split { items, cut, separator })
 }
 
-/// Key `i` of `items`, where the one at `new_at` is `new` and not stored yet.
+/// Returns the full key of entry `i`. The entry at `new_at` has no overflow pages yet, so its key is taken
+/// from `new`.
 fn whole_key<R: ReadPages>(
     pages: &R,
     items: &Items,
@@ -150,6 +162,7 @@ fn whole_key<R: ReadPages>(
     Ok(key)
 }
 
+/// Applies a planned edit to the leaf at the end of `path`. All pages on the path must be private.
 fn change<W: WritePages>(
     pages: &mut W,
     root: &mut Root,
@@ -186,7 +199,8 @@ fn change<W: WritePages>(
     Ok(())
 }
 
-/// Spreads `items` over the last page of `path` and a new one to its right, and tells the parent.
+/// Splits `items` at `cut` between the last page of `path` and a new right sibling, and adds the sibling to
+/// the parent.
 fn split<W: WritePages>(
     pages: &mut W,
     root: &mut Root,
@@ -206,7 +220,9 @@ fn split<W: WritePages>(
     add_child(pages, root, path, left, separator, right)
 }
 
-/// Puts `right` next to `left` into the last page of `path`, or into a new root above both.
+/// Updates `left` and inserts `right` after it in the last page of `path`, splitting that page if needed.
+///
+/// If `path` is empty, creates a new root with the two children.
 fn add_child<W: WritePages>(
     pages: &mut W,
     root: &mut Root,
@@ -240,12 +256,17 @@ fn add_child<W: WritePages>(
         items.write(0..items.count(), INNER, pages.page_mut(no));
         return Ok(());
     }
-    // The separator at the cut moves up; on the right it becomes the first, which is below everything.
-    let cut = items.cut(INNER, slot + 1).ok_or(Error::Damaged { page: no, what: OVERFULL })?;
+    // The separator at the split point moves up to the parent. In the right page, its entry gets the empty
+    // separator of slot 0.
+    let cut = items.cut(INNER, slot + 1).ok_or(Error::Damaged { page: no, reason: OVERFULL })?;
     split(pages, root, path, &items, cut, items.key(cut))
 }
 
-/// Removes the entry of `key`.
+/// Removes the entry of the tree key `key`, if there is one, and updates `root`.
+///
+/// # Errors
+///
+/// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
 pub fn remove<W: WritePages>(pages: &mut W, root: &mut Root, key: &[u8]) -> Result<Before, Error> {
     if root.height == 0 {
         return Ok(Before::Absent);
@@ -262,6 +283,7 @@ pub fn remove<W: WritePages>(pages: &mut W, root: &mut Root, key: &[u8]) -> Resu
         overflow::collect(pages, chain, &mut dead)?;
     }
 
+    // The write phase starts here.
     own_path(pages, root, &mut path, 0u64.wrapping_sub(live.into()))?;
     root.entries = root.entries.saturating_sub(1);
     dead.into_iter().for_each(|no| pages.retire(no));
@@ -270,7 +292,8 @@ pub fn remove<W: WritePages>(pages: &mut W, root: &mut Root, key: &[u8]) -> Resu
     Ok(Before::of(live))
 }
 
-/// Makes the pages of `path` private and adds `delta` to the live keys of the root and of every child on the path.
+/// Makes every page on `path` private, and adds `delta` to the live counts of the root and of each child
+/// pointer on the path.
 fn own_path<W: WritePages>(pages: &mut W, root: &mut Root, path: &mut Path, delta: u64) -> Result<(), Error> {
     root.live = root.live.wrapping_add(delta);
     for depth in 0..path.len() {
@@ -289,12 +312,14 @@ fn own_path<W: WritePages>(pages: &mut W, root: &mut Root, path: &mut Path, delt
     Ok(())
 }
 
-/// A private page with the bytes of `no`: itself when it is one.
+/// Returns `page_no` if the page is private. Otherwise copies it to a new private page, retires it, and
+/// returns the copy.
 pub(super) fn own<W: WritePages>(pages: &mut W, no: PageNo) -> Result<PageNo, Error> {
     if pages.is_private(no) {
         return Ok(no);
     }
-    // By way of the stack, because the memory lends one page at a time. The gap, a third of the page, is left out.
+    // Copy through a stack buffer, because only one page can be borrowed at a time. The free space, about a
+    // third of a page, is not copied.
     let gap = Node::open(no, resident(pages, no))?.gap_range();
     let mut copy: Page = [0; PAGE_SIZE];
     copy[..gap.start].copy_from_slice(&resident(pages, no)[..gap.start]);
@@ -307,12 +332,12 @@ pub(super) fn own<W: WritePages>(pages: &mut W, no: PageNo) -> Result<PageNo, Er
     Ok(new)
 }
 
-/// A page the first half of the operation has read.
+/// Returns a page that the read phase has already accessed, and that therefore must be in memory.
 pub(super) fn resident<R: ReadPages>(pages: &R, no: PageNo) -> &Page {
     match pages.page(no) {
         Ok(page) => page,
-        Err(miss) => panic!("page {} left memory within one operation", miss.page.0),
+        Err(miss) => panic!("page {} was evicted during a tree operation", miss.page.0),
     }
 }
 
-const OVERFULL: &str = "a page holds more than fits two";
+const OVERFULL: &str = "the page's entries do not fit in two pages";

@@ -1,17 +1,21 @@
-//! Chunks that are worth moving.
+//! Selects the history chunks that are worth rewriting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::mvcc::history::History;
 use crate::types::Seq;
 
-/// Dead records may take one byte in so many; then the deadest chunks are moved.
+/// Obsolete records may take the size of the history divided by this. Above that, the most obsolete chunks
+/// are rewritten.
 pub const DEAD_PART: u64 = 8;
 
-/// But not those with less than this part of dead bytes: much to copy for little.
+/// A chunk is not worth rewriting if its obsolete bytes are less than its size divided by this.
 const CHUNK_PART_MIN: u64 = 16;
 
-/// Chunks to be moved now, by their first record.
+/// Returns the first sequence numbers of the chunks to rewrite now.
+///
+/// It selects chunks that are at least half obsolete or lie in a mostly empty segment, and as many of the
+/// others, most obsolete first, as it takes to meet [`OBSOLETE_MAX_DIVISOR`].
 pub fn chunks(history: &History) -> BTreeSet<Seq> {
     let sparse: BTreeSet<u64> = history.sparse_files().collect();
     let mut chosen = BTreeSet::new();
@@ -38,7 +42,9 @@ pub fn chunks(history: &History) -> BTreeSet<Seq> {
     chosen
 }
 
-/// The same while there is hardly room to copy anything: all of the one file with the least alive, so that it can go at once.
+/// Selects chunks when the disk is nearly full: all chunks of the one segment with the fewest live bytes.
+///
+/// That segment needs the least free space to be emptied, and can then be deleted.
 pub fn one_file(history: &History) -> BTreeSet<Seq> {
     let mut files = BTreeMap::<u64, (u64, u64)>::new();
     for info in history.movable().filter(|info| !history.is_appended(info.segment)) {
@@ -46,7 +52,8 @@ pub fn one_file(history: &History) -> BTreeSet<Seq> {
         *live += u64::from(info.region) - info.dead_bytes();
         *dead += info.dead_bytes();
     }
-    // What was moved out of a file before is given back with the rest of it.
+    // Skip segments that would free little. A sparse segment always qualifies, because deleting it also frees
+    // the space of the chunks that were rewritten out of it earlier.
     let sparse: BTreeSet<u64> = history.sparse_files().collect();
     files.retain(|file, (live, dead)| *dead * CHUNK_PART_MIN >= *live || sparse.contains(file));
     let least = files.into_iter().min_by_key(|(_, (live, _))| *live).map(|(file, _)| file);

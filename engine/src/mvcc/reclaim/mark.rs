@@ -1,4 +1,4 @@
-//! Dead records, by scanning what was written since the last floor.
+//! Counts obsolete records by scanning the records between the previous watermark and the new one.
 
 use super::{Reclaim, Spend};
 use crate::mvcc::Cold;
@@ -8,56 +8,63 @@ use crate::pager::page::WritePages;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 
-/// Records looked at in one go.
+/// Maximum number of records read from the history at a time.
 const BATCH: usize = 64;
 
-/// A scan under way.
+/// The position of a scan for obsolete records.
 #[derive(Clone, Debug)]
 pub struct Scan {
     floor: Revision,
     next: Seq,
-    /// Last record at or below the floor, once it is known.
+    /// The last record at or below the watermark, once it has been looked up.
     last: Option<Seq>,
 }
 
 impl Scan {
-    /// A scan up to `floor`, where marks are complete up to `marked`. It begins with the records of `marked` itself: a
-    /// tombstone there was left alone.
+    /// Starts a scan up to `watermark`, given that the previous scan went up to `marked`.
+    ///
+    /// The scan includes the records of revision `marked` itself, because the previous scan kept the
+    /// tombstones of that revision.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a chunk's record table must be loaded first.
     pub fn begin(history: &History, marked: Revision, floor: Revision) -> Result<Scan, Cold> {
         let before = history.records().last_seq_at(Revision(marked.0 - 1))?;
         Ok(Scan { floor, next: Seq(before.0 + 1), last: None })
     }
 
-    /// A scan that a checkpoint had left at `next`.
+    /// Resumes a scan that a checkpoint saved at record `next`.
     pub fn resumed(floor: Revision, next: Seq) -> Scan {
         Scan { floor, next, last: None }
     }
 
-    /// Up to where it goes.
+    /// Returns the last revision that the scan covers.
     pub fn floor(&self) -> Revision {
         self.floor
     }
 
-    /// The record it goes on with.
+    /// Returns the next record to examine.
     pub fn next(&self) -> Seq {
         self.next
     }
 }
 
-/// Whether a tombstone of revision `main` is dead when the floor is `floor`.
+/// Returns whether a tombstone at revision `main` is obsolete. One exactly at the watermark is still needed
+/// by watches.
 pub fn is_dead_tombstone(main: Revision, floor: Revision) -> bool {
     main < floor || (main == floor && seeded::is(Bug::FreeTombstoneAtFloor))
 }
 
 impl Reclaim {
-    /// Looks at some records.
+    /// Examines the next batch of records, and ends the scan if it reaches the watermark.
     pub(super) fn mark<W: WritePages>(
         &mut self,
         index: &mut Index<W>,
         history: &mut History,
         spend: &mut Spend,
     ) -> Result<(), Cold> {
-        let scan = self.scan.as_mut().expect("a scan is under way");
+        let scan = self.scan.as_mut().expect("a scan is in progress");
         let last = match scan.last {
             Some(last) => last,
             None => *scan.last.insert(history.records().last_seq_at(scan.floor)?),
@@ -69,9 +76,9 @@ impl Reclaim {
         spend.steps -= (seen.len() as u32).clamp(1, spend.steps);
         for record in seen {
             self.mark_by(index, history, &record)?;
-            self.scan.as_mut().expect("still under way").next = Seq(record.seq.0 + 1);
+            self.scan.as_mut().expect("the scan is still in progress").next = Seq(record.seq.0 + 1);
         }
-        let scan = self.scan.as_mut().expect("still under way");
+        let scan = self.scan.as_mut().expect("the scan is still in progress");
         scan.next = scan.next.max(on);
         if scan.next > last {
             self.marked = scan.floor;
@@ -81,8 +88,11 @@ impl Reclaim {
         Ok(())
     }
 
-    /// What one record says: that the version before it is dead, and, if it is a tombstone, perhaps it itself. What may
-    /// find a page cold comes first, so that nothing is counted twice.
+    /// Counts the records that `record` makes obsolete: the previous version of its key, and the record
+    /// itself if it is a tombstone below the watermark.
+    ///
+    /// The index access, which can have a cache miss, comes before any counting so that a retry counts
+    /// nothing twice.
     fn mark_by<W: WritePages>(
         &mut self,
         index: &mut Index<W>,
@@ -97,7 +107,9 @@ impl Reclaim {
             }
             self.mark_dead(history, record.seq);
         }
-        // A tombstone says so itself, and at the last floor all but that was said.
+        // Two kinds of record are skipped. For records at the previous watermark, the previous scan has
+        // counted `prev`. For a record that creates its key, `prev` is a tombstone, which is counted when the
+        // scan reaches it.
         if record.main > self.marked
             && !record.creates
             && let Some(prev) = record.prev

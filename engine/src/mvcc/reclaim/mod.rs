@@ -1,29 +1,46 @@
-//! Reclaim: which records nobody may read any more, and the space they take.
+//! Reclaim frees the space of the history records that compaction has made unreadable.
 //!
-//! Compaction at R is logical and immediate. What it made dead is found afterwards, by a *scan* of the records in (last
-//! floor, floor] and of nothing else: each record's `prev` is dead, and so is each tombstone below the floor. A tombstone
-//! exactly at the floor stays until the next scan, because a watch from there must deliver it (etcd keeps it as
-//! well). A key whose newest version is a dead tombstone leaves the index. The *floor* is the compaction revision, or
-//! what an older reader still needs.
+//! A compaction only changes the compaction revision, so it takes effect immediately. Reclaim follows in the
+//! background, up to the *reclaim watermark*. The watermark is the compaction revision, or an older revision
+//! if a reader still needs one. A record is *obsolete* if no read at or above the watermark can return it.
+//! Reclaim has two phases.
 //!
-//! The scan only counts, per chunk. Which records of a chunk are dead is decided anew when the chunk is *moved*: the index
-//! and the chains say which version of a key the floor shows. Chunks that are mostly dead are moved, the deadest as
-//! long as dead records are more than an eighth of all, and the rest of a file that is mostly empty. The chunk that is
-//! being written is finished for that if half of its records are dead: in a small store it is all there is, and a quota
-//! that it exceeds must be kept when it was compacted. Moved records keep their numbers.
+//! # Counting obsolete records
 //!
-//! Everything here is local to a member: no answer of a write depends on how far it got. Counts, rows of chunks and the
-//! scan's place are in one tree and therefore of one checkpoint, so that after a crash nothing is counted twice.
+//! A scan (`mark`) reads only the records between the previous watermark and the new one. Each of them makes
+//! the previous version of its key obsolete. A tombstone below the watermark is obsolete too, and if it is
+//! the newest version of its key, the key is removed from the index. A tombstone exactly at the watermark
+//! stays until the next scan, because a watch that starts at that revision must deliver it. etcd keeps it as
+//! well.
 //!
-//! All of it happens in small steps on the state core, between commands; what is cold is fetched as for any reader.
+//! The scan does not flag individual records. It only increments a counter for each chunk.
+//!
+//! # Rewriting chunks
+//!
+//! The counters determine which chunks are worth rewriting (`choose`):
+//!
+//! - chunks that are at least half obsolete;
+//! - the most obsolete of the other chunks, while their obsolete records exceed an eighth of the history;
+//! - the remaining chunks of a segment file that is mostly empty.
+//!
+//! The active chunk is finished early if half of its records are obsolete. In a small store it may be the
+//! entire history, and a compaction must be able to bring such a store back under its quota.
+//!
+//! A rewrite (`rewrite`) decides again for each record whether it is needed, using the index and the version
+//! chains. A wrong counter can therefore cause an unnecessary rewrite but never loses a record. Rewritten
+//! records keep their sequence numbers.
+//!
+//! # Consistency
+//!
+//! Reclaim is local to a member, and no response to a write depends on how far it has progressed. The
+//! counters, the chunk rows and the scan position are all stored in the index, so a checkpoint saves them
+//! atomically and no record is counted twice after a crash.
+//!
+//! Reclaim runs in small steps on the replica thread, between commands. It handles cache misses like any
+//! other reader.
 
-// Dead records, by scanning.
-mod mark;
-
-// Chunks that are worth moving.
 mod choose;
-
-// Live records into new chunks.
+mod mark;
 mod rewrite;
 
 #[cfg(test)]
@@ -43,39 +60,41 @@ use rewrite::Rewrite;
 pub use choose::DEAD_PART;
 pub use rewrite::is_alive;
 
-/// Key of the row in the table of single values.
+/// The key under which [`Table::Misc`] stores the [`ReclaimCheckpoint`].
 pub const ROW: &[u8] = b"reclaim";
 
-/// Chunk rows that a checkpoint may find unwritten: a millisecond's work.
+/// Maximum number of out-of-date chunk rows. A checkpoint must write them first, and this many take about a
+/// millisecond.
 const DIRTY_MAX: usize = 512;
 
-/// What a slice may spend.
+/// The work that one step of reclaim may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spend {
-    /// Records looked at; each costs about a microsecond.
+    /// Number of records to examine or rows to write. Each takes about a microsecond.
     pub steps: u32,
-    /// Bytes of chunks that are moved. A chunk is moved as a whole, so less than nothing may be left.
+    /// Bytes of chunks to rewrite. A whole chunk is charged at once, so this can become negative.
     pub bytes: i64,
 }
 
-/// The part of the state that a checkpoint keeps.
+/// The state of reclaim that a checkpoint stores in the index.
 ///
-/// Row: format 1, scan's floor 8 (0 for none), its next record 8, floor up to which marks are complete 8, dead records of
-/// the active chunk 4, files that this checkpoint lets go 8 each; little endian.
+/// The row has these little-endian fields, with sizes in bytes: the format, which is 1 (1); the scan's
+/// watermark, or 0 if there is no scan (8); the scan's next record (8); `marked` (8); `active_obsolete` (4);
+/// and the released segments (8 each).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Saved {
-    /// Marks are complete up to here.
+    /// The watermark up to which all obsolete records have been counted.
     pub marked: Revision,
-    /// Floor and next record of the scan under way.
+    /// The watermark and the next record of the scan in progress, if there is one.
     pub scan: Option<(Revision, Seq)>,
-    /// Dead records of the active chunk.
+    /// Number of obsolete records in the active chunk.
     pub active_dead: u32,
-    /// Files that this checkpoint does not name and the one before it may.
+    /// Segments that this checkpoint no longer references, but the previous checkpoint may.
     pub let_go: Vec<u64>,
 }
 
 impl Saved {
-    /// The row.
+    /// Encodes the row value.
     pub fn encode(&self) -> Vec<u8> {
         let (floor, next) = self.scan.unwrap_or((Revision(0), Seq(0)));
         let mut row = vec![1];
@@ -87,7 +106,8 @@ impl Saved {
         row
     }
 
-    /// Reads [`Saved::encode`]'s bytes; `None` if they are none.
+    /// Decodes a row value from [`ReclaimCheckpoint::encode`]. Returns `None` if it is malformed or has an
+    /// unknown format.
     pub fn decode(row: &[u8]) -> Option<Saved> {
         let (head, let_go) = row.split_first_chunk::<29>()?;
         let long = |at: usize| i64::from_le_bytes(head[at..at + 8].try_into().expect("eight bytes"));
@@ -103,36 +123,37 @@ impl Saved {
     }
 }
 
-/// The state of reclaim.
+/// The reclaim state machine. It has at most one scan and one rewrite in progress.
 #[derive(Debug)]
 pub struct Reclaim {
+    /// The watermark up to which all obsolete records have been counted.
     marked: Revision,
     scan: Option<Scan>,
     rewrite: Option<Rewrite>,
-    /// Chunks that are worth moving, by their first record.
+    /// First sequence numbers of the chunks that are selected for rewriting.
     chosen: BTreeSet<Seq>,
-    /// Those are all of one file at a time.
+    /// Whether chunks are selected one segment at a time, because the disk is nearly full.
     by_file: bool,
-    /// A chunk that was finished to be moved, and is not in its file yet.
+    /// The chunk that was finished early in order to be rewritten. Selection waits until its write has
+    /// completed.
     closed: Option<Seq>,
-    /// There was nothing worth moving, and nothing was marked since.
+    /// Whether the last selection found nothing to rewrite, and no scan has completed since.
     settled: bool,
-    /// Chunks whose rows differ from what the index has.
+    /// First sequence numbers of the chunks whose index rows are out of date.
     dirty: BTreeSet<Seq>,
-    /// What the index has of this.
+    /// The state that was last written to the index.
     saved: Saved,
-    /// Records marked and keys forgotten since the start.
     tally: Tally,
 }
 
-/// What was done since the start.
+/// Counts of the work that reclaim has done since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Records found dead.
+    /// Number of records counted as obsolete.
     pub dead: u64,
-    /// Keys that left the index.
+    /// Number of deleted keys that were removed from the index.
     pub forgotten: u64,
-    /// Bytes of chunks that were replaced.
+    /// Total size of the chunks that were replaced, in bytes.
     pub moved: u64,
 }
 
@@ -143,7 +164,10 @@ impl Default for Reclaim {
 }
 
 impl Reclaim {
-    /// From now on makes room file by file, or does not.
+    /// Switches the mode for a nearly full disk on or off.
+    ///
+    /// In this mode reclaim empties one segment file at a time, starting with the one that needs the least
+    /// copying, so that space is freed as early as possible.
     pub fn go_by_file(&mut self, by_file: bool) {
         if std::mem::replace(&mut self.by_file, by_file) != by_file {
             self.chosen.clear();
@@ -151,7 +175,7 @@ impl Reclaim {
         }
     }
 
-    /// Goes on where a checkpoint was.
+    /// Creates the state machine from the state that a checkpoint stored.
     pub fn new(saved: Saved) -> Reclaim {
         Reclaim {
             marked: saved.marked,
@@ -167,28 +191,37 @@ impl Reclaim {
         }
     }
 
-    /// What was done since the start.
+    /// Returns the work done since the process started.
     pub fn tally(&self) -> Tally {
         self.tally
     }
 
-    /// All that the floor allows was done, as far as space in memory and in the index goes.
+    /// Returns whether all counting and rewriting for `watermark` is complete and recorded in the index.
+    ///
+    /// Empty segment files may still be waiting for checkpoints before they are deleted.
     pub fn is_done(&self, floor: Revision) -> bool {
         let idle = self.scan.is_none() && self.rewrite.is_none() && self.dirty.is_empty();
         self.marked >= floor && idle && self.settled
     }
 
-    /// The revision that is already treated as floor: no reader may begin below it.
+    /// Returns the watermark that reclaim has already acted on. No new reader may start below it.
     pub fn floor(&self) -> Revision {
         self.scan.as_ref().map_or(self.marked, Scan::floor)
     }
 
-    /// The record that a scan under way goes on with.
+    /// Returns the next record that the scan will examine, or `None` if no scan is in progress.
     pub fn next(&self) -> Option<Seq> {
         self.scan.as_ref().map(Scan::next)
     }
 
-    /// Goes on for a slice. False if there is nothing left to do. Not inside a transaction.
+    /// Reclaims up to `watermark` until the budget is used up. This must not be called inside a transaction.
+    ///
+    /// Returns `true` if the budget ran out, and `false` if there is nothing left to do or reclaim is waiting
+    /// for a chunk write.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. The next call resumes where this one stopped.
     pub fn advance<W: WritePages>(
         &mut self,
         index: &mut Index<W>,
@@ -196,13 +229,16 @@ impl Reclaim {
         floor: Revision,
         spend: &mut Spend,
     ) -> Result<bool, Cold> {
+        // The branches are in order of priority. Counting comes before starting a rewrite, so that chunks are
+        // rewritten with the newest watermark. Index rows are written last unless too many are out of date,
+        // so that repeated changes to one row are combined.
         while spend.steps > 0 && spend.bytes > 0 {
             if self.dirty.len() >= DIRTY_MAX {
                 self.write_row(index, history)?;
                 spend.steps -= 1;
             } else if let Some(rewrite) = &mut self.rewrite {
                 if rewrite.advance(index, history, &mut self.chosen, spend)? {
-                    let rewrite = self.rewrite.take().expect("it was just finished");
+                    let rewrite = self.rewrite.take().expect("the rewrite has just finished");
                     self.tally.moved += rewrite.source_bytes();
                     self.dirty.extend(rewrite.finish(history));
                 }
@@ -229,7 +265,7 @@ impl Reclaim {
         Ok(true)
     }
 
-    /// Brings one row of the index up to date.
+    /// Updates or removes the index row of one chunk in `dirty`.
     fn write_row<W: WritePages>(&mut self, index: &mut Index<W>, history: &History) -> Result<(), Cold> {
         let Some(&first) = self.dirty.first() else { return Ok(()) };
         match history.chunk(first) {
@@ -240,7 +276,12 @@ impl Reclaim {
         Ok(())
     }
 
-    /// Brings everything in the index up to date, for a checkpoint that is about to be pinned.
+    /// Writes all out-of-date chunk rows and the [`ReclaimCheckpoint`] to the index. Call this before pinning
+    /// a checkpoint.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first. The call can be repeated.
     pub fn save<W: WritePages>(&mut self, index: &mut Index<W>, history: &History) -> Result<(), Cold> {
         while !self.dirty.is_empty() {
             self.write_row(index, history)?;

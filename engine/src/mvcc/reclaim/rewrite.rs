@@ -1,4 +1,4 @@
-//! Live records of neighbouring chunks into one new chunk.
+//! Copies the records that are still needed from one or more adjacent chunks into one new chunk.
 
 use std::collections::BTreeSet;
 
@@ -13,34 +13,45 @@ use crate::pager::page::WritePages;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 
-/// A move under way.
+/// A rewrite in progress.
 #[derive(Debug)]
 pub struct Rewrite {
-    /// Marks are complete up to here, and nobody reads below.
+    /// The reclaim watermark. Obsolete records have been counted up to it, and no reader needs an older
+    /// revision.
     floor: Revision,
-    /// Its last record.
+    /// The last record at or below the watermark.
     floor_last: Seq,
     packed: Packed,
-    /// Chunks that are passed or being passed, in order.
+    /// The chunks to be replaced, in order. The last one is being read.
     sources: Vec<ChunkInfo>,
     source: Option<Source>,
 }
 
 impl Rewrite {
-    /// Begins with the chunk that begins with `first`.
+    /// Starts a rewrite with the chunk that starts at `first`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a chunk's record table must be loaded first.
     pub fn begin(history: &History, first: Seq, floor: Revision) -> Result<Rewrite, Cold> {
-        let info = *history.chunk(first).expect("a chosen chunk is listed");
+        let info = *history.chunk(first).expect("a selected chunk is in the directory");
         let floor_last = history.records().last_seq_at(floor)?;
         let packed = Packed::new(info.first_seq, info.first_main);
         Ok(Rewrite { floor, floor_last, packed, sources: vec![info], source: None })
     }
 
-    /// Bytes of the chunks that it replaces.
+    /// Returns the total size of the chunks that the rewrite replaces, in bytes.
     pub fn source_bytes(&self) -> u64 {
         self.sources.iter().map(|info| u64::from(info.region)).sum()
     }
 
-    /// Copies some records; true when the new chunk is complete. Takes from `chosen` what it takes along.
+    /// Copies records until the budget is used up. Returns `true` when the new chunk is complete.
+    ///
+    /// Adjacent chunks that are merged into the new one are removed from `selected`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. The rewrite resumes at the same record.
     pub fn advance<W: WritePages>(
         &mut self,
         index: &Index<W>,
@@ -50,7 +61,7 @@ impl Rewrite {
     ) -> Result<bool, Cold> {
         while spend.steps > 0 {
             let Some(source) = &mut self.source else {
-                let info = self.sources.last().expect("it begins with one");
+                let info = self.sources.last().expect("a rewrite has at least one source");
                 self.source = Some(history.source(info.first_seq)?);
                 spend.bytes -= i64::from(info.region);
                 continue;
@@ -75,10 +86,11 @@ impl Rewrite {
         Ok(false)
     }
 
-    /// The next chunk, if it is to be moved as well and its live records fit in.
+    /// Removes the adjacent chunk from `selected` and returns it, if it is in that set and its live records
+    /// are estimated to fit in the new chunk.
     fn neighbour(&self, history: &History, chosen: &mut BTreeSet<Seq>) -> Option<ChunkInfo> {
-        let first = self.sources.first().expect("it begins with one");
-        let last = self.sources.last().expect("it begins with one");
+        let first = self.sources.first().expect("a rewrite has at least one source");
+        let last = self.sources.last().expect("a rewrite has at least one source");
         let next = *history.chunk_after(last.first_seq)?;
         let live = u64::from(next.region) - next.dead_bytes();
         let fits = self.packed.region() as u64 + live <= history.chunk_bytes() as u64;
@@ -87,16 +99,24 @@ impl Rewrite {
         (fits && spans && chosen.remove(&next.first_seq)).then_some(next)
     }
 
-    /// Puts the new chunk in the place of the old ones. Returns the rows that have changed.
+    /// Replaces the source chunks with the new one. Returns the keys of the index rows that must be updated
+    /// or removed.
     pub fn finish(self, history: &mut History) -> Vec<Seq> {
         let firsts: Vec<Seq> = self.sources.iter().map(|info| info.first_seq).collect();
-        history.replace(firsts[0], *firsts.last().expect("it begins with one"), self.packed);
+        history.replace(firsts[0], *firsts.last().expect("a rewrite has at least one source"), self.packed);
         firsts
     }
 }
 
-/// Whether somebody may still read a record when the floor is `floor`: it is newer, or the version that the floor shows
-/// of its key, or a tombstone exactly there.
+/// Returns whether a read at or above `watermark` can still need `record`.
+///
+/// A record is needed if it is newer than the watermark, is the version that its key has at the watermark, or
+/// is a tombstone exactly at the watermark. `watermark_last_seq` is the last record at or below the
+/// watermark.
+///
+/// # Errors
+///
+/// Returns a [`CacheMiss`] if an index page or a newer record of the key must be loaded first.
 pub fn is_alive<W: WritePages>(
     index: &Index<W>,
     history: &History,
@@ -120,6 +140,7 @@ pub fn is_alive<W: WritePages>(
     if newest.modified <= floor || seeded::is(Bug::FreeVisibleVersion) {
         return Ok(false);
     }
-    // Its number is enough: the version itself is old, and most likely cold.
+    // Compare only sequence numbers. The version at the watermark is old, so reading it would probably be a
+    // cache miss.
     Ok(history.records().seq_at(newest.seq, floor_last)? == Some(record.seq()))
 }

@@ -1,5 +1,7 @@
-//! Reclaim against every version ever written: what may be gone, what must be there, and that nothing dead stays in the
-//! end.
+//! Tests reclaim against a model that keeps every version ever written.
+//!
+//! They check that only obsolete records disappear, that every readable revision stays intact, and that each
+//! obsolete record is eventually dropped or counted.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +9,7 @@ use super::*;
 use crate::apply::tests::world::World;
 use crate::request::{Compact, DeleteRange, KeyRange, Op, Put, Txn, Write};
 
-/// A version, by its sequence number.
+/// One version of a key in the model.
 #[derive(Clone, Debug)]
 struct Version {
     main: Revision,
@@ -16,12 +18,12 @@ struct Version {
     wire: Vec<u8>,
 }
 
-/// All versions, and what is dead at a floor, said the simple way.
+/// Every version by sequence number, with a straightforward definition of which ones are obsolete.
 #[derive(Debug, Default)]
 struct Book(BTreeMap<Seq, Version>);
 
 impl Book {
-    /// Adds what was written since the last call.
+    /// Adds the versions that were written since the last call.
     fn note(&mut self, world: &mut World) {
         let last = world.store.history().next_seq();
         for seq in (self.0.len() as u64 + 1..last.0).map(Seq) {
@@ -43,7 +45,7 @@ impl Book {
         self.0.iter().any(later) || (version.tombstone && version.main < floor)
     }
 
-    /// The version of a key at a revision, tombstones left out.
+    /// Returns the version of `key` at `revision`, or `None` if the key did not exist then.
     fn at(&self, key: &[u8], revision: Revision) -> Option<Seq> {
         let (seq, version) = self.0.iter().rev().find(|(_, v)| v.key == key && v.main <= revision)?;
         (!version.tombstone).then_some(*seq)
@@ -54,7 +56,7 @@ impl Book {
     }
 }
 
-/// One slice.
+/// Runs one step of reclaim and loads the data that it misses. Returns whether there is more to do.
 fn reclaim(world: &mut World, floor: Revision, steps: u32) -> bool {
     let mut spend = Spend { steps, bytes: 1 << 20 };
     match world.store.reclaim(floor, &mut spend) {
@@ -66,13 +68,16 @@ fn reclaim(world: &mut World, floor: Revision, steps: u32) -> bool {
     }
 }
 
-/// Compares the store with the book. Nothing is dead below `floor` but what the book says.
+/// Checks that only obsolete records are missing from the store, and that every revision from `watermark` on
+/// reads correctly.
 fn compare(world: &mut World, book: &Book, floor: Revision) {
     for (&seq, version) in &book.0 {
         let found = world.read(|view| Ok(view.history.record(seq)?.map(|record| record.wire().to_vec())));
         match found {
             Some(wire) => assert_eq!(wire, version.wire, "record {seq}"),
-            None => assert!(book.is_dead(seq, floor), "record {seq} is gone at floor {floor}: {version:?}"),
+            None => {
+                assert!(book.is_dead(seq, floor), "record {seq} is missing at watermark {floor}: {version:?}")
+            }
         }
     }
     let now = world.store.revision();
@@ -83,24 +88,29 @@ fn compare(world: &mut World, book: &Book, floor: Revision) {
                 let Some(entry) = view.index.get(&key)? else { return Ok(None) };
                 Ok(view.version_at(&key, &entry, at)?.map(|found| found.seq))
             });
-            assert_eq!(found, book.at(&key, Revision(revision)), "{key:?} at {revision}, floor {floor}");
+            assert_eq!(
+                found,
+                book.at(&key, Revision(revision)),
+                "{key:?} at revision {revision}, watermark {floor}"
+            );
         }
     }
 }
 
-/// Once everything is done: what is dead is gone, as far as it was worth it, and counted where it is not.
+/// Checks the store after reclaim has finished: each remaining obsolete record is counted, deleted keys have
+/// left the index, and the index has a row for each chunk.
 fn compare_done(world: &mut World, book: &Book, floor: Revision) {
     let counted: u64 = world.store.history().records().chunks().map(|info| u64::from(info.dead)).sum();
     let counted = counted + u64::from(world.store.history().active_dead());
     let there = |world: &mut World, seq| world.read(|view| Ok(view.history.record(seq)?.is_some()));
     let dead: Vec<Seq> = book.0.keys().copied().filter(|seq| book.is_dead(*seq, floor)).collect();
     let left = dead.into_iter().filter(|seq| there(world, *seq)).count() as u64;
-    assert_eq!(counted, left, "dead records that are still there, at floor {floor}");
+    assert_eq!(counted, left, "count of the obsolete records that remain at watermark {floor}");
     for key in book.keys() {
         let (_, newest) = book.0.iter().rev().find(|(_, version)| version.key == key).unwrap();
         let forgotten = newest.tombstone && newest.main < floor;
         let entry = world.read(|view| Ok(view.index.get(&key)?));
-        assert_eq!(entry.is_none(), forgotten, "{key:?} at floor {floor}: {newest:?}");
+        assert_eq!(entry.is_none(), forgotten, "{key:?} at watermark {floor}: {newest:?}");
     }
     let rows = world.read(|view| {
         let mut rows = view.index.rows(Table::HistorySegment, &[]);
@@ -111,7 +121,7 @@ fn compare_done(world: &mut World, book: &Book, floor: Revision) {
         Ok(found)
     });
     let chunks: Vec<Seq> = world.store.history().records().chunks().map(|info| info.first_seq).collect();
-    assert_eq!(rows, chunks, "rows and chunks");
+    assert_eq!(rows, chunks, "the index has exactly one row per chunk");
 }
 
 fn write(world: &mut World, value_max: usize) {
@@ -134,7 +144,8 @@ fn compact(world: &mut World, revision: Revision) {
     world.run(&Write::Compact(Compact { revision: revision.0, physical: false })).unwrap();
 }
 
-/// A run in which the floor follows the compaction at some distance, as if a reader held it.
+/// Runs a random workload in which the watermark lags behind the compaction revision, as if a reader had
+/// pinned it.
 fn run(seed: u64) -> Tally {
     let cold = seed.is_multiple_of(2);
     let (evict, resident) = if cold { (3, 0) } else { (0, 1 << 30) };
@@ -175,7 +186,7 @@ fn run(seed: u64) -> Tally {
 }
 
 #[test]
-fn what_is_dead_goes_and_nothing_else() {
+fn reclaim_drops_only_obsolete_records() {
     let mut sum = Tally::default();
     for seed in 0..40 {
         let tally = run(seed);
@@ -187,7 +198,7 @@ fn what_is_dead_goes_and_nothing_else() {
 }
 
 #[test]
-fn a_tombstone_at_the_floor_stays_until_the_next() {
+fn tombstone_at_the_watermark_is_kept_until_the_next_scan() {
     let mut world = World::calm();
     let put = |world: &mut World| world.run(&Write::Put(Put { key: b"a", ..Put::default() })).unwrap();
     put(&mut world);
@@ -203,15 +214,15 @@ fn a_tombstone_at_the_floor_stays_until_the_next() {
     while reclaim(&mut world, Revision(4), 5) {}
     world.publish();
     assert_eq!((entry(&world), world.store.history().active_dead()), (None, 2));
-    // The key begins anew, as if its tombstone were there, or had never been.
+    // The key is created at version 1, just as it would be if the tombstone were still in the index.
     put(&mut world);
     let record = world.store.history().records().record(Seq(4)).unwrap().unwrap();
     assert_eq!((record.fields().version, record.prev()), (1, None));
 }
 
-/// As etcd's tests of its NOSPACE alarm want it, with a quota of 13 pages.
+/// etcd's tests of the NOSPACE alarm rely on this behaviour, because they use a quota of only 13 pages.
 #[test]
-fn what_is_dead_in_the_chunk_that_is_being_written_goes_too() {
+fn obsolete_records_in_the_active_chunk_are_reclaimed() {
     let mut world = World::calm();
     let value = vec![b'v'; 4096];
     for _ in 0..11 {
@@ -231,7 +242,7 @@ fn what_is_dead_in_the_chunk_that_is_being_written_goes_too() {
         history.records().record(Seq(10)).unwrap().is_none()
             && history.records().record(Seq(11)).unwrap().is_some()
     );
-    // A chunk with little in it is not worth it.
+    // An active chunk that is nearly empty is not worth rewriting.
     world.run(&Write::Put(Put { key: b"b", value: b"1", ..Put::default() })).unwrap();
     world.run(&Write::Put(Put { key: b"b", value: b"2", ..Put::default() })).unwrap();
     compact(&mut world, Revision(14));
@@ -241,7 +252,7 @@ fn what_is_dead_in_the_chunk_that_is_being_written_goes_too() {
 }
 
 #[test]
-fn what_is_stored_does_not_depend_on_whether_the_index_forgot() {
+fn recreated_key_is_the_same_whether_or_not_its_tombstone_was_reclaimed() {
     let run = |reclaims: bool| {
         let mut world = World::calm();
         let delete = DeleteRange { keys: KeyRange::new(b"a", b""), prev_kv: false };
@@ -256,12 +267,12 @@ fn what_is_stored_does_not_depend_on_whether_the_index_forgot() {
     };
     let ((wire, prev, entry), (also, chained, same)) = (run(true), run(false));
     assert_eq!((wire, entry), (also, same));
-    // The chain differs, below what anybody reads.
+    // Only the `prev` pointer differs, and it leads below the compaction revision.
     assert_eq!((prev, chained), (None, Some(Seq(2))));
 }
 
 #[test]
-fn the_saved_state_round_trips() {
+fn reclaim_checkpoint_round_trips() {
     let saved = Saved {
         marked: Revision(-1),
         scan: Some((Revision(9), Seq(4))),

@@ -1,4 +1,4 @@
-//! Power cuts after every operation, and bits that rot.
+//! Tests that the index can be reopened after a power failure at any point during a checkpoint.
 
 use super::disk::MemDisk;
 use super::toy::{build, change, load_values, open_toy};
@@ -6,7 +6,7 @@ use crate::disk::Disk;
 use crate::pager::TAG_WORDS;
 use crate::pager::page::PAGE_SIZE;
 
-/// A small generator, so that every run tears the same sectors.
+/// Returns a deterministic sequence of coin flips (xorshift), so that every run tears the same sectors.
 fn coin(seed: u64) -> impl FnMut() -> bool {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     move || {
@@ -18,7 +18,7 @@ fn coin(seed: u64) -> impl FnMut() -> bool {
 }
 
 #[test]
-fn a_store_survives_being_closed() {
+fn checkpoint_is_restored_after_reopening() {
     let mut disk = MemDisk::default();
     let mut opened = open_toy(&mut disk);
     assert_eq!((opened.generation, opened.writer.version().root), (0, None));
@@ -33,9 +33,10 @@ fn a_store_survives_being_closed() {
     assert_eq!(load_values(&mut disk, &mut opened.writer), [1, 2, 3]);
 }
 
-/// Checkpoints several versions and cuts the power after every operation, in several ways.
+/// Writes several checkpoints and, after every disk operation, simulates power failures that keep different
+/// sectors.
 #[test]
-fn after_a_power_cut_the_old_or_the_new_version_is_there() {
+fn power_failure_leaves_the_old_or_the_new_checkpoint() {
     let mut disk = MemDisk::default();
     let mut writer = open_toy(&mut disk).writer;
     let mut root = build(&mut writer, &(0..20).collect::<Vec<_>>());
@@ -51,7 +52,7 @@ fn after_a_power_cut_the_old_or_the_new_version_is_there() {
         while let Some((token, op)) = checkpoint.poll() {
             let outcome = disk.run(op);
             checkpoint.on_completed(token, outcome).unwrap();
-            // Life goes on meanwhile: nothing the checkpoint reads or holds may be touched by it.
+            // Keep modifying the tree. This must not affect any page that the checkpoint reads or holds.
             root = change(&mut writer, root, token.id as usize % 20, Some(token.id));
             writer.publish(root, [0; TAG_WORDS]);
             for cut in 0..if cfg!(miri) { 3 } else { 24 } {
@@ -73,11 +74,12 @@ fn after_a_power_cut_the_old_or_the_new_version_is_there() {
         if generation % 3 == 0 {
             writer = open_toy(&mut disk).writer;
             load_values(&mut disk, &mut writer);
-            root = writer.version().root.expect("there is a tree");
+            root = writer.version().root.expect("a tree was published");
         }
     }
 }
 
+/// Opens `image` and verifies that it holds one of the `expected` generations, with the right contents.
 fn check_image(image: &mut MemDisk, expected: std::ops::RangeInclusive<u64>, versions: &[Vec<u64>]) {
     let mut opened = open_toy(image);
     assert!(expected.contains(&opened.generation), "generation {} is not in {expected:?}", opened.generation);
@@ -88,9 +90,9 @@ fn check_image(image: &mut MemDisk, expected: std::ops::RangeInclusive<u64>, ver
     if opened.generation == 0 || opened.passed_over.is_some() {
         return;
     }
-    // Both metas are sound: the older one opens just as well.
+    // Both meta pages are intact, so the older checkpoint must open too if the newer one is corrupted.
     let newest = opened.generation as usize % 2 * PAGE_SIZE;
-    image.file.as_mut().expect("there is a file")[newest] ^= 1;
+    image.file.as_mut().expect("the index file exists")[newest] ^= 1;
     let mut older = open_toy(image);
     assert_eq!(older.generation, opened.generation - 1);
     assert_eq!(load_values(image, &mut older.writer), versions[older.generation as usize]);

@@ -1,4 +1,5 @@
-//! A disk of one file whose power can fail: what was not synced is lost, kept or torn by 512-byte sectors.
+//! A minimal in-memory disk for the pager's tests, in which the test chooses exactly which unsynced 512-byte
+//! sectors survive a power failure.
 
 use bytes::Bytes;
 
@@ -6,24 +7,25 @@ use crate::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
 
 const SECTOR: usize = 512;
 
-/// The index file in memory.
+/// A disk that contains only the index file.
 #[derive(Clone, Debug, Default)]
 pub struct MemDisk {
-    /// What reads see; none before the file is created.
+    /// The contents that reads observe, or `None` before the file is created.
     pub file: Option<Vec<u8>>,
-    /// What is stable.
+    /// The contents as of the last sync.
     stable: Vec<u8>,
-    /// Writes since the last sync.
+    /// The offset and data of each write since the last sync.
     pending: Vec<(usize, Bytes)>,
 }
 
 impl MemDisk {
-    /// A disk with a file on it.
+    /// Creates a disk whose index file durably contains `bytes`.
     pub fn with_file(bytes: Vec<u8>) -> MemDisk {
         MemDisk { file: Some(bytes.clone()), stable: bytes, pending: Vec::new() }
     }
 
-    /// The disk after a power cut: of each sector written since the last sync, `keep` says whether it arrived.
+    /// Returns the disk as it would be after a power failure. `keep` is called for each sector written since
+    /// the last sync, and returns whether that sector survives.
     pub fn power_cut(&self, mut keep: impl FnMut() -> bool) -> MemDisk {
         let mut image = self.stable.clone();
         for (offset, data) in &self.pending {
@@ -49,7 +51,7 @@ impl Disk for MemDisk {
         assert_eq!(op.file(), FileName::Index);
         match op {
             Op::Create { len, .. } => {
-                assert!(self.file.is_none(), "the file exists");
+                assert!(self.file.is_none(), "the file already exists");
                 *self = MemDisk::with_file(vec![0; len as usize]);
             }
             Op::Write { offset, data, .. } => {

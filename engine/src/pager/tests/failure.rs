@@ -1,4 +1,4 @@
-//! An operation fails, the process ends, and the next one relies on what the page cache shows.
+//! Tests a restart after a failed disk operation, when the page cache may show data that is not durable.
 
 use std::io::ErrorKind;
 
@@ -8,10 +8,11 @@ use crate::disk::mem::{Fault, MemDisk};
 use crate::disk::pcg::Pcg;
 use crate::pager::{MapError, TAG_WORDS, Writer};
 
-/// Numbers of a tree.
+/// The number of values in the tree.
 const NUMBERS: u64 = 6;
 
-/// Publishes a tree that has `number` everywhere, and writes it; `after` sees the disk after each operation.
+/// Publishes a tree in which every value is `number`, and checkpoints it. `after` is called with the disk
+/// after each operation.
 fn checkpoint(
     disk: &mut MemDisk,
     writer: &mut Writer,
@@ -33,17 +34,18 @@ fn checkpoint(
     Ok(())
 }
 
-/// The number everywhere in the tree that opens.
+/// Returns the value in the opened tree, after verifying that all of its values are equal.
 fn number(disk: &mut MemDisk, opened: &mut Writer) -> u64 {
     let values = load_values(disk, opened);
     assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
     values[0]
 }
 
-/// Simulator, failing operations with a checkpoint at every start, seed 0 operation 85: the write of a meta page failed, and
-/// reached the disk with the power cut, when the slots it names had long been given to others.
+/// Regression test for a simulator failure (failing operations with a checkpoint at every startup, seed 0,
+/// operation 85). The write of a meta page failed, but reached the disk during a later power failure, after
+/// the slots that it referred to had been reused.
 #[test]
-fn after_a_failed_operation_the_next_process_may_make_checkpoints_of_its_own() {
+fn checkpoints_are_crash_safe_after_a_failed_operation_and_a_restart() {
     for failing in 0.. {
         let mut disk = MemDisk::new();
         let mut writer = open_toy(&mut disk).writer;
@@ -52,7 +54,7 @@ fn after_a_failed_operation_the_next_process_may_make_checkpoints_of_its_own() {
         }
         disk.inject(disk.operations() + failing, Fault::Fail(ErrorKind::Other));
         if checkpoint(&mut disk, &mut writer, 4, |_| ()).is_ok() {
-            assert!(failing >= 4, "pages, sync, meta page, sync: {failing} operations");
+            assert!(failing >= 4, "a checkpoint needs at least 4 operations, but took {failing}");
             return;
         }
         disk.kill(&mut Pcg::new(failing));

@@ -1,4 +1,4 @@
-//! Pages on their way in, while the tree goes on without them.
+//! Tests of page loading and frame prefaulting, including changes to the tree while a load is in flight.
 
 use super::disk::MemDisk;
 use super::toy::{build, change, children, open_toy, values};
@@ -6,10 +6,10 @@ use crate::disk::{Disk, Op};
 use crate::pager::page::{PAGE_SIZE, PageNo, ReadPages, WritePages};
 use crate::pager::{Load, Loader, TAG_WORDS, Wanted, Writer};
 
-/// Numbers in the tree: with their root more pages than a window has.
+/// The number of values in the tree. Each has its own page, so the tree spans two load windows.
 const COUNT: u64 = 100;
 
-/// A store opened anew: nothing is in memory but the root.
+/// Returns a reopened store in which only the window that contains the root has been loaded.
 fn opened() -> (MemDisk, Writer, PageNo, Loader) {
     let mut disk = MemDisk::default();
     let mut writer = open_toy(&mut disk).writer;
@@ -29,17 +29,17 @@ fn checkpoint(disk: &mut MemDisk, writer: &mut Writer) {
 }
 
 #[test]
-fn one_read_brings_in_the_window_and_only_what_is_missing() {
+fn one_read_loads_all_missing_pages_of_a_window() {
     let (mut disk, mut writer, root, mut loader) = opened();
     let missing: Vec<PageNo> =
         children(writer.page(root).unwrap()).into_iter().filter(|no| writer.page(*no).is_err()).collect();
-    assert_eq!(missing.first(), Some(&PageNo(2)), "the first window was not read");
+    assert_eq!(missing.first(), Some(&PageNo(2)), "the first window must not be loaded yet");
     assert_eq!(loader.want(&writer, PageNo(5)), Wanted::Coming);
     assert_eq!(loader.want(&writer, PageNo(6)), Wanted::Coming);
-    let Some(Load::Read(token, op)) = loader.poll(&mut writer) else { panic!("a read") };
+    let Some(Load::Read(token, op)) = loader.poll(&mut writer) else { panic!("expected a read") };
     assert!(matches!(op, Op::Read { offset: 8192, len, .. } if len == 62 * PAGE_SIZE), "{op:?}");
     assert_eq!(loader.want(&writer, PageNo(7)), Wanted::Coming);
-    assert!(loader.poll(&mut writer).is_none(), "all three are in the one window");
+    assert!(loader.poll(&mut writer).is_none(), "all three pages are in the same window");
     let outcome = disk.run(op);
     loader.on_completed(&mut writer, token, outcome).unwrap();
     assert_eq!(loader.want(&writer, PageNo(7)), Wanted::Ready);
@@ -48,7 +48,7 @@ fn one_read_brings_in_the_window_and_only_what_is_missing() {
 }
 
 #[test]
-fn a_page_outside_the_tree_is_gone() {
+fn page_outside_the_tree_is_not_loaded() {
     let (_, writer, _, mut loader) = opened();
     for no in [0, 1, 500, u32::MAX] {
         assert_eq!(loader.want(&writer, PageNo(no)), Wanted::Gone, "page {no}");
@@ -56,13 +56,13 @@ fn a_page_outside_the_tree_is_gone() {
 }
 
 #[test]
-fn a_slot_that_is_being_read_is_not_used_again_before_the_read_ends() {
+fn slot_is_not_reused_while_it_is_being_loaded() {
     let (mut disk, mut writer, mut root, mut loader) = opened();
     let leaf = children(writer.page(root).unwrap())[0];
     assert_eq!(loader.want(&writer, leaf), Wanted::Coming);
-    let Some(Load::Read(token, op)) = loader.poll(&mut writer) else { panic!("a read") };
+    let Some(Load::Read(token, op)) = loader.poll(&mut writer) else { panic!("expected a read") };
 
-    // The tree drops the leaf unseen, and then every checkpoint does.
+    // Remove the leaf without reading it, then checkpoint until no checkpoint contains it.
     root = change(&mut writer, root, 0, None);
     for _ in 0..4 {
         root = change(&mut writer, root, 0, None);
@@ -78,20 +78,20 @@ fn a_slot_that_is_being_read_is_not_used_again_before_the_read_ends() {
 
     let outcome = disk.run(op);
     loader.on_completed(&mut writer, token, outcome).unwrap();
-    assert!(writer.page(leaf).is_err(), "nobody needs it any more");
+    assert!(writer.page(leaf).is_err(), "a retired page must not become resident");
     while writer.reclaim() {}
-    assert!(writer.room() > before, "its slot is free now");
+    assert!(writer.room() > before, "the leaf's slot must be free now");
     assert_eq!(values(&writer, root).unwrap(), (5..COUNT).collect::<Vec<_>>());
 }
 
 #[test]
-fn frames_are_opened_ahead_and_little_when_idle() {
+fn idle_store_prefaults_only_a_few_chunks() {
     let mut disk = MemDisk::default();
     let mut writer = open_toy(&mut disk).writer;
     let root = build(&mut writer, &[1]);
     writer.publish(root, [0; TAG_WORDS]);
     while let Some(prefault) = writer.poll_prefault() {
-        assert!(writer.poll_prefault().is_none(), "one chunk at a time");
+        assert!(writer.poll_prefault().is_none(), "only one chunk is prefaulted at a time");
         writer.on_prefaulted(prefault.run().unwrap());
     }
     let usage = writer.usage();

@@ -1,4 +1,5 @@
-//! The mapping: a real file, pages that move from frames into it, and what the kernel says when it cannot.
+//! Tests with a real, memory-mapped index file: moving pages from frames to the mapping, read errors,
+//! eviction, and returning memory to the operating system.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -12,7 +13,7 @@ use crate::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
 use crate::pager::page::{PAGE_SIZE, PageNo, ReadPages, WritePages};
 use crate::pager::{Load, Loader, MapError, Opened, TAG_WORDS, Wanted, Writer, open};
 
-/// One index file in the directory for temporary files, removed at the end.
+/// A disk that consists of one temporary index file, which is deleted on drop.
 pub struct FileDisk {
     path: PathBuf,
     file: Option<File>,
@@ -20,7 +21,7 @@ pub struct FileDisk {
 
 impl FileDisk {
     pub fn new(name: &str) -> FileDisk {
-        let path = std::env::temp_dir().join(format!("kontiki-map-{name}-{}", std::process::id()));
+        let path = std::env::temp_dir().join(format!("kontiki-pager-{name}-{}", std::process::id()));
         FileDisk { path, file: None }
     }
 
@@ -28,7 +29,7 @@ impl FileDisk {
         self.file.as_ref().expect("the file was created")
     }
 
-    /// Opens the index with a mapping, the first time creating it.
+    /// Opens the index with a mapping, creating the file on the first call.
     pub fn open(&mut self) -> Opened {
         let path = self.path.clone();
         let mapping = move || File::options().read(true).open(&path);
@@ -70,7 +71,7 @@ impl Disk for FileDisk {
     }
 }
 
-/// Writes the newest version and moves its pages to the mapping.
+/// Checkpoints the newest version and moves its pages to the mapping.
 pub fn checkpoint(disk: &mut FileDisk, writer: &mut Writer) {
     let mut checkpoint = writer.begin_checkpoint(b"");
     checkpoint.run(disk).unwrap();
@@ -83,7 +84,7 @@ fn frames_in_use(writer: &Writer) -> u32 {
 }
 
 #[test]
-fn pages_move_to_the_mapping_once_durable_and_their_frames_come_back() {
+fn checkpointed_pages_move_to_the_mapping_and_their_frames_are_freed() {
     let mut disk = FileDisk::new("move");
     let mut writer = disk.open().writer;
     let reader = writer.reader();
@@ -96,7 +97,7 @@ fn pages_move_to_the_mapping_once_durable_and_their_frames_come_back() {
     let in_frame = guard.page(leaf).unwrap();
     checkpoint(&mut disk, &mut writer);
     writer.reclaim();
-    assert_eq!(frames_in_use(&writer), 101, "a reader may still be looking at the frames");
+    assert_eq!(frames_in_use(&writer), 101, "a pinned reader may still be using the frames");
     let in_mapping = guard.page(leaf).unwrap();
     assert!(!std::ptr::eq(in_frame, in_mapping) && in_frame[16..] == in_mapping[16..]);
     assert_eq!(writer.locator().page_at(in_mapping.as_ptr() as usize + 7), Some(leaf));
@@ -114,11 +115,11 @@ fn pages_move_to_the_mapping_once_durable_and_their_frames_come_back() {
     }
     writer.reclaim();
     assert_eq!(frames_in_use(&writer), 0);
-    assert!(writer.usage().file < 150, "slots are used again: {:?}", writer.usage());
+    assert!(writer.usage().file < 150, "slots must be reused: {:?}", writer.usage());
 }
 
 #[test]
-fn a_mapped_index_opens_without_reading_and_populates_what_is_missed() {
+fn mapped_index_opens_without_reading_the_tree_and_populates_on_a_miss() {
     let mut disk = FileDisk::new("open");
     let mut writer = disk.open().writer;
     let root = build(&mut writer, &(0..200).collect::<Vec<_>>());
@@ -138,7 +139,7 @@ fn a_mapped_index_opens_without_reading_and_populates_what_is_missed() {
 }
 
 #[test]
-fn rot_and_a_cut_file_are_errors_and_no_signal() {
+fn corrupt_or_truncated_file_causes_an_error_and_not_a_signal() {
     let mut disk = FileDisk::new("rot");
     let mut writer = disk.open().writer;
     let root = build(&mut writer, &(0..200).collect::<Vec<_>>());
@@ -160,7 +161,7 @@ fn rot_and_a_cut_file_are_errors_and_no_signal() {
 }
 
 #[test]
-fn windows_are_evicted_as_a_whole_once_cold_and_found_again() {
+fn cold_windows_are_evicted_whole_and_can_be_reloaded() {
     let mut disk = FileDisk::new("evict");
     let mut writer = disk.open().writer;
     let mut loader = Loader::new();
@@ -170,7 +171,8 @@ fn windows_are_evicted_as_a_whole_once_cold_and_found_again() {
     writer.reclaim();
     assert_eq!(writer.usage().resident, 201);
 
-    // The first round cools, the second evicts; the root's window is visited in between.
+    // The first sweep marks pages as cold and the second evicts them. The root is accessed in between, so its
+    // window stays.
     let reader = writer.reader();
     let leaves = children(writer.page(root).unwrap());
     let guard = reader.pin();
@@ -186,7 +188,7 @@ fn windows_are_evicted_as_a_whole_once_cold_and_found_again() {
     assert_eq!(
         u64::from_le_bytes(held[16..24].try_into().unwrap()),
         0,
-        "a reader that had the page keeps it"
+        "a page that a pinned reader already holds must stay readable"
     );
     drop(guard);
     writer.reclaim();
@@ -203,7 +205,7 @@ fn windows_are_evicted_as_a_whole_once_cold_and_found_again() {
 }
 
 #[test]
-fn frames_of_a_busy_time_go_back_to_the_system_and_are_opened_again() {
+fn surplus_frames_are_released_and_can_be_prefaulted_again() {
     let mut disk = MemDisk::new();
     let mut writer = open(&mut disk, None, Default::default()).unwrap().writer;
     for _ in 0..2 {

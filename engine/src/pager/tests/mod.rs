@@ -1,7 +1,7 @@
-//! Tests of the whole folder: a toy tree, a disk whose power can fail, and what they show.
+//! Integration tests of the pager, using a minimal tree ([`toy`]) and a disk with simulated power failures.
 
+mod corruption;
 mod crash;
-mod damage;
 mod disk;
 mod failure;
 mod loads;

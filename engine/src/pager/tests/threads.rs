@@ -1,4 +1,5 @@
-//! One writer and readers on other threads, for real: what loom shows for two pages, on the whole machinery.
+//! Tests one writer with readers on real threads. This checks on the whole pager what the loom test checks on
+//! a two-page model.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -6,15 +7,16 @@ use super::mapped::{FileDisk, checkpoint};
 use super::toy::{build, change, values};
 use crate::pager::{Guard, Loader, TAG_WORDS};
 
-/// The version's tag repeats the sum of its numbers. Pages may be missing, as the writer evicts.
+/// Verifies that the tag of the pinned version equals the sum of its values. Misses are ignored, because the
+/// writer evicts pages.
 fn check(guard: &Guard<'_>) {
-    if let Ok(numbers) = values(guard, guard.root().expect("there is a tree")) {
+    if let Ok(numbers) = values(guard, guard.root().expect("a tree was published")) {
         let sum = numbers.into_iter().fold(0, u64::wrapping_add);
         assert_eq!(guard.version().tag, [sum; TAG_WORDS], "version {}", guard.version().number);
     }
 }
 
-/// Ends the readers also when the writer's thread panics.
+/// Sets the flag that stops the readers when dropped, even if the writer's thread panics.
 struct SetOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
@@ -24,7 +26,7 @@ impl Drop for SetOnDrop<'_> {
 }
 
 #[test]
-fn readers_on_other_threads_see_whole_versions() {
+fn readers_on_other_threads_see_consistent_versions() {
     let mut disk = FileDisk::new("threads");
     let mut writer = disk.open().writer;
     let mut numbers: Vec<u64> = (0..50).collect();
@@ -47,7 +49,7 @@ fn readers_on_other_threads_see_whole_versions() {
         }
         for version in 1..3000u64 {
             let i = (version * 17 % 50) as usize;
-            // A reader that the system does not let run holds whatever was retired meanwhile.
+            // A reader that is descheduled while pinned prevents the reuse of pages, so wait for it.
             while writer.room() < 200 {
                 writer.reclaim();
                 std::thread::yield_now();

@@ -1,18 +1,19 @@
-//! A two-level copy-on-write "tree" of numbers: enough to have versions with shared pages.
+//! A minimal copy-on-write tree for testing the pager: one root page, and one leaf page per `u64` value. That
+//! is enough for versions to share pages.
 
 use crate::disk::Disk;
 use crate::pager::page::{Miss, PAGE_HEADER, Page, PageNo, ReadPages, WritePages};
 use crate::pager::{Limits, Loader, Opened, Wanted, Writer, open};
 
-/// Small enough for Miri, large enough for a few hundred pages.
+/// Limits that are small enough for Miri and allow a few hundred pages.
 pub const LIMITS: Limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
 
-/// Opens the index of `disk` without a mapping.
+/// Opens the index on `disk` without a mapping.
 pub fn open_toy(disk: &mut dyn Disk) -> Opened {
     open(disk, None, LIMITS).expect("the index opens")
 }
 
-/// The root lists its leaves: how many, then their numbers.
+/// Returns the leaves of a root page, which stores their count followed by their page numbers.
 pub fn children(root: &Page) -> Vec<PageNo> {
     let word = |i: usize| {
         let at = PAGE_HEADER + 4 * i;
@@ -29,7 +30,7 @@ fn set_children(root: &mut Page, children: &[PageNo]) {
     }
 }
 
-/// A leaf repeats its number through the page, so that a page written over shows.
+/// Fills the whole leaf with copies of `value`, so that a partly overwritten page is detected.
 fn set_value(leaf: &mut Page, value: u64) {
     for bytes in leaf[PAGE_HEADER..].chunks_exact_mut(8) {
         bytes.copy_from_slice(&value.to_le_bytes());
@@ -38,16 +39,19 @@ fn set_value(leaf: &mut Page, value: u64) {
 
 fn value(leaf: &Page) -> u64 {
     let first: [u8; 8] = leaf[PAGE_HEADER..PAGE_HEADER + 8].try_into().unwrap();
-    assert!(leaf[PAGE_HEADER..].chunks_exact(8).all(|bytes| bytes == first), "a torn leaf");
+    assert!(
+        leaf[PAGE_HEADER..].chunks_exact(8).all(|bytes| bytes == first),
+        "the leaf was partly overwritten"
+    );
     u64::from_le_bytes(first)
 }
 
-/// All numbers below `root`.
+/// Returns all values in the tree at `root`, in order.
 pub fn values(pages: &dyn ReadPages, root: PageNo) -> Result<Vec<u64>, Miss> {
     children(pages.page(root)?).into_iter().map(|leaf| Ok(value(pages.page(leaf)?))).collect()
 }
 
-/// A new root whose first numbers are `numbers`.
+/// Builds a tree that contains `numbers` and returns its root.
 pub fn build(writer: &mut Writer, numbers: &[u64]) -> PageNo {
     let leaves: Vec<PageNo> = numbers.iter().map(|number| leaf(writer, *number)).collect();
     let root = writer.allocate();
@@ -55,9 +59,11 @@ pub fn build(writer: &mut Writer, numbers: &[u64]) -> PageNo {
     root
 }
 
-/// `root` with number `i` replaced (or added at the end, or removed), in place where the batch owns the page.
+/// Sets value `i` to `number`, or removes it if `number` is `None`, and returns the new root.
+///
+/// If `i` is past the end, the value is appended. Private pages are modified in place, and others are copied.
 pub fn change(writer: &mut Writer, root: PageNo, i: usize, number: Option<u64>) -> PageNo {
-    let mut leaves = children(writer.page(root).expect("in memory"));
+    let mut leaves = children(writer.page(root).expect("the root is in memory"));
     match (number, leaves.get(i).copied()) {
         (Some(number), Some(old)) if writer.is_private(old) => set_value(writer.page_mut(old), number),
         (Some(number), Some(old)) => {
@@ -87,7 +93,8 @@ fn leaf(writer: &mut Writer, number: u64) -> PageNo {
     no
 }
 
-/// All numbers of the newest version, bringing in what is missing, after the allocator agreed with the tree.
+/// Returns all values in the newest version, loading pages as needed. Also verifies that the allocator and
+/// the tree agree on which pages are live.
 pub fn load_values(disk: &mut dyn Disk, writer: &mut Writer) -> Vec<u64> {
     let Some(root) = writer.version().root else { return Vec::new() };
     let mut loader = Loader::new();

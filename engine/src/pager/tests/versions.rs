@@ -1,4 +1,5 @@
-//! Random batches, checkpoints, pins and power cuts against a model: the list of numbers of every version.
+//! A property test that runs random changes, checkpoints, pins and power failures, and compares each version
+//! of the tree with a model, which is a plain list of its values.
 
 use std::collections::VecDeque;
 
@@ -10,22 +11,22 @@ use crate::disk::{Disk, Outcome, Token};
 use crate::pager::page::{PageNo, ReadPages, WritePages};
 use crate::pager::{Checkpoint, Guard, Limits, Loader, Reader, TAG_WORDS, Wanted, Writer, open};
 
-/// One thing that happens.
+/// One action in a generated test case.
 #[derive(Clone, Debug)]
 enum Step {
-    /// Changes, adds or removes a number in the batch.
+    /// Replaces, appends or removes a value in the current batch.
     Change(usize, Option<u64>),
-    /// Makes the batch the newest version.
+    /// Publishes the current batch.
     Publish,
-    /// A reader pins the newest version, after checking and dropping what it had.
+    /// The given reader drops its guard and pins the newest version.
     Pin(usize),
-    /// A reader lets go.
+    /// The given reader drops its guard.
     Unpin(usize),
-    /// A checkpoint begins if none is out; else it emits one more operation.
+    /// Starts a checkpoint if none is in progress, and executes its next disk operation.
     Checkpoint,
-    /// One of the outstanding operations ends.
+    /// Reports the completion of one of the checkpoint's operations.
     Complete(usize),
-    /// Clean pages leave memory.
+    /// Evicts clean pages down to the given number of resident pages.
     Evict(u32),
 }
 
@@ -43,25 +44,25 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The store between two power cuts.
+/// The store and its model during one process run, which ends in a power failure.
 struct Life<'r> {
     disk: MemDisk,
     writer: Writer,
-    /// Root and numbers of the batch.
+    /// The root of the current batch. `batch` holds its expected values.
     root: PageNo,
     batch: Vec<u64>,
-    /// Numbers of the newest version.
+    /// The values of the newest published version.
     published: Vec<u64>,
     pins: Vec<Option<(Guard<'r>, Vec<u64>)>>,
     readers: &'r [Reader],
     checkpoint: Option<Checkpoint>,
-    /// Numbers of the version the checkpoint writes.
+    /// The values of the version that the latest checkpoint writes.
     checkpointing: Vec<u64>,
     outstanding: VecDeque<(Token, Outcome)>,
     loader: Loader,
-    /// Something was evicted.
+    /// Whether pages may have been evicted, so that misses are allowed.
     may_miss: bool,
-    /// Numbers of the newest durable version.
+    /// The values of the newest durable version.
     durable: Vec<u64>,
 }
 
@@ -98,7 +99,7 @@ impl Life<'_> {
         }
         self.check_pins();
         self.bring_back();
-        assert_eq!(values(&self.writer, self.root), Ok(self.batch.clone()), "the batch");
+        assert_eq!(values(&self.writer, self.root), Ok(self.batch.clone()), "the current batch");
     }
 
     fn poll_checkpoint(&mut self) {
@@ -121,7 +122,7 @@ impl Life<'_> {
         let (token, outcome) = self.outstanding.remove(i % self.outstanding.len()).expect("in range");
         checkpoint.on_completed(token, outcome).unwrap();
         if checkpoint.is_durable() {
-            self.writer.finish_checkpoint(self.checkpoint.take().expect("just seen"));
+            self.writer.finish_checkpoint(self.checkpoint.take().expect("a checkpoint is in progress"));
             self.durable.clone_from(&self.checkpointing);
         }
     }
@@ -135,7 +136,7 @@ impl Life<'_> {
         }
     }
 
-    /// Brings in what the batch needs.
+    /// Loads all evicted pages of the current batch.
     fn bring_back(&mut self) {
         while let Err(miss) = values(&self.writer, self.root) {
             assert!(self.may_miss, "{miss:?} although nothing was evicted");
@@ -145,7 +146,7 @@ impl Life<'_> {
     }
 }
 
-/// Lives through `steps`, then the power fails. Returns the disk and the versions it may hold.
+/// Runs `steps` and then simulates a power failure. Returns the disk and the versions that it may contain.
 fn live(mut disk: MemDisk, durable: Vec<u64>, steps: Vec<Step>, torn: u64) -> (MemDisk, Vec<Vec<u64>>) {
     let mut writer = open_toy(&mut disk).writer;
     assert_eq!(load_values(&mut disk, &mut writer), durable);
@@ -173,7 +174,8 @@ fn live(mut disk: MemDisk, durable: Vec<u64>, steps: Vec<Step>, torn: u64) -> (M
     for step in steps {
         life.run(step);
     }
-    // Once nobody reads and no checkpoint is out, only what the durable checkpoints hold is not free.
+    // With no readers and no checkpoint in progress, everything must be free except the live pages and the
+    // slots that the durable checkpoints hold.
     if life.checkpoint.is_none() {
         life.pins.clear();
         life.run_out();
@@ -198,7 +200,7 @@ impl Life<'_> {
             "every frame in use holds a live page: {usage:?}"
         );
         let used = LIMITS_USED - self.writer.slots.room();
-        assert_eq!(used as usize, 2 + usage.live as usize + usage.held, "no slot is lost: {usage:?}");
+        assert_eq!(used as usize, 2 + usage.live as usize + usage.held, "slots were leaked: {usage:?}");
         assert!(self.writer.page(self.root).is_ok());
     }
 }
@@ -208,7 +210,7 @@ const LIMITS_USED: u32 = super::toy::LIMITS.page_count_max;
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(miri) { 2 } else { 200 }))]
     #[test]
-    fn every_version_stays_as_it_was_and_every_power_cut_leaves_one(
+    fn pinned_versions_never_change_and_a_power_failure_leaves_a_checkpointed_one(
         lives in prop::collection::vec((prop::collection::vec(step(), 0..150), any::<u64>()), 1..5),
     ) {
         let mut disk = MemDisk::default();
@@ -222,9 +224,10 @@ proptest! {
     }
 }
 
-/// Found by review: where more departed with each publication than one took back, memory grew for as long as that went on.
+/// Regression test: memory used to grow without bound when each publication retired more pages than it
+/// reclaimed.
 #[test]
-fn what_is_retired_does_not_pile_up() {
+fn retired_pages_do_not_accumulate() {
     let limits = Limits { page_count_max: 1 << 16, frame_count_max: 1 << 17, readers_max: 8 };
     let mut writer = open(&mut MemDisk::default(), None, limits).unwrap().writer;
     let mut pages: Vec<PageNo> = Vec::new();

@@ -1,6 +1,8 @@
-//! What etcd keeps besides keys: members, leases, alarms, and where the log had come to.
+//! Produces the buckets of an etcd database other than `key`: members, leases, alarms, auth and Raft
+//! position.
 //!
-//! Names and forms are etcd's (`server/storage/schema`). Small, so it is collected at once, when a snapshot begins.
+//! Names and encodings follow etcd's `server/storage/schema`. This data is small, so it is collected in one
+//! step when a snapshot begins.
 
 use std::collections::BTreeMap;
 
@@ -18,46 +20,50 @@ use crate::request::AlarmKind;
 use crate::types::{LeaseId, Member, Revision};
 use crate::wal::EntryId;
 
-/// Every bucket of etcd 3.6 but `key`, in order of their names. `key` belongs behind `cluster`.
+/// The names of all buckets of etcd 3.6 except `key`, in sorted order. `key` sorts after `cluster`.
 pub const BUCKETS: [&str; 9] =
     ["alarm", "auth", "authRoles", "authUsers", "cluster", "lease", "members", "members_removed", "meta"];
 
-/// What there is.
+/// Everything that a snapshot file contains in addition to the keys.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// The last entry whose effect is in.
+    /// The last log entry whose effect the snapshot includes.
     pub applied: EntryId,
-    /// Who votes.
+    /// The voters and learners.
     pub conf_state: ConfState,
-    /// The last compaction.
+    /// The compaction revision.
     pub compacted: Revision,
-    /// Alarms raised.
+    /// The active alarms as (member ID, kind).
     pub alarms: Vec<(u64, AlarmKind)>,
-    /// All members.
+    /// All members of the cluster.
     pub members: Vec<Member>,
     /// All leases.
     pub leases: Vec<(LeaseId, Lease)>,
-    /// Users and roles.
+    /// The users and roles.
     pub auth: Auth,
-    /// Version of the stored data: `3.6.0`.
+    /// The etcd storage version to declare, such as `3.6.0`.
     pub storage_version: String,
 }
 
-/// All leases of a version. Reads them in one go: a hundred thousand take some milliseconds.
+/// Reads all leases in `view`. This is not split into slices: 100,000 leases take a few milliseconds.
+///
+/// # Errors
+///
+/// Returns a [`CacheMiss`] if an index page must be loaded first. The same type reports a corrupt row.
 pub fn leases<R: ReadPages>(view: &View<'_, R>) -> Result<Vec<(LeaseId, Lease)>, Cold> {
     let mut leases = Vec::new();
     let mut rows = view.index.rows(Table::Lease, &[]);
     while let Some((key, value)) = rows.next()? {
         let lease = record::parse_row(key, &value);
-        leases.push(lease.ok_or_else(|| Cold::Damaged(format!("the lease table has a row {key:?}")))?);
+        leases.push(lease.ok_or_else(|| Cold::Damaged(format!("malformed lease table row {key:?}")))?);
     }
     Ok(leases)
 }
 
-/// Rows of a bucket.
+/// The key-value pairs of one bucket.
 pub type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Rows of every bucket but `key`.
+/// Returns the rows of every bucket except `key`, by bucket name.
 pub fn rows(facts: &Facts) -> BTreeMap<&'static str, Rows> {
     let mut rows: BTreeMap<_, Rows> = BUCKETS.map(|bucket| (bucket, Rows::new())).into();
     rows.insert("alarm", facts.alarms.iter().map(|&alarm| (alarm_key(alarm), Vec::new())).collect());
@@ -104,6 +110,7 @@ fn meta_rows(facts: &Facts) -> Rows {
     rows
 }
 
+/// Encodes an `etcdserverpb.AlarmMember`, which etcd uses as the key of an alarm's row.
 fn alarm_key((member, kind): (u64, AlarmKind)) -> Vec<u8> {
     let mut key = Vec::new();
     wire::put_int_field(&mut key, 1, member as i64);
@@ -111,6 +118,7 @@ fn alarm_key((member, kind): (u64, AlarmKind)) -> Vec<u8> {
     key
 }
 
+/// Encodes a lease's row, whose value is a `leasepb.Lease`.
 fn lease_row((id, lease): &(LeaseId, Lease)) -> (Vec<u8>, Vec<u8>) {
     let mut value = Vec::new();
     for (field, number) in [(1, id.0), (2, lease.ttl), (3, lease.remaining)] {
@@ -167,7 +175,7 @@ mod tests {
     use raft::MemberId;
 
     #[test]
-    fn rows_are_as_etcd_writes_them() {
+    fn bucket_rows_match_etcds_encoding() {
         let member = Member {
             id: 3814096572377887232,
             name: "n1".into(),
@@ -210,7 +218,7 @@ mod tests {
         check("meta", b"confState", br#"{"voters":[7],"learners":[5],"auto_leave":false}"#);
         check("meta", b"consistent_index", b"\0\0\0\0\0\0\x01\x02");
         check("meta", b"term", b"\0\0\0\0\0\0\0\x03");
-        assert_eq!(all["meta"].len(), 4, "nothing of compactions");
+        assert_eq!(all["meta"].len(), 4, "an uncompacted store has no compaction rows");
         let compacted = rows(&Facts { compacted: Revision(9), ..facts });
         assert_eq!(compacted["meta"][&b"finishedCompactRev"[..]], b"\0\0\0\0\0\0\0\x09_\0\0\0\0\0\0\0\0");
         assert_eq!(json_string("a\"\\\n\u{e9}"), "\"a\\\"\\\\\\u000a\u{e9}\"");

@@ -1,7 +1,9 @@
-//! The whole file: two meta pages, the trees of all buckets, and the root bucket last.
+//! Generates a complete bbolt file: two meta pages, the trees of all buckets, and finally the root bucket.
 //!
-//! The meta pages come first and say where the root is and how many pages there are. So the file is written twice, the
-//! first time for nobody. Both walks pass the same rows, at one revision, whatever is written meanwhile.
+//! The meta pages come first but contain the root's page ID and the total number of pages. The file is
+//! therefore generated twice: the first pass only counts pages and discards its output, and the second pass
+//! produces the bytes to send. Both passes see the same rows, because they read at one revision regardless of
+//! concurrent writes.
 
 use std::collections::BTreeMap;
 
@@ -18,47 +20,59 @@ use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::types::Revision;
 
-/// Bytes of the hash behind the image.
+/// The size in bytes of the SHA-256 digest that follows the image.
 pub const DIGEST: usize = 32;
 
-/// Bytes that nobody wants, or wants any more, are dropped when there are this many.
+/// Bytes that are only counted or have already been sent are dropped from the buffer when they exceed this
+/// size.
 const UNWANTED_MAX: usize = 64 << 10;
 
-/// An image on its way out.
+/// The resumable state of generating a bbolt file.
+///
+/// Call [`Image::count`] until it is done. Then alternate between [`Image::write`], [`Image::buffered`] and
+/// [`Image::consume`] until [`Image::encoded_len`] bytes have been consumed, and append [`Image::digest`].
 #[derive(Debug)]
 pub struct Image {
     facts: Facts,
     rows: Rows,
-    /// The bucket `key`; none behind its end.
+    /// The writer of the `key` bucket, or `None` once the current pass has finished.
     keys: Option<Tree>,
     pages: Pages,
-    /// Bytes of those at hand that were sent.
+    /// The number of bytes at the start of the output buffer that have been consumed.
     sent: usize,
-    /// Pages of the whole file, once they are counted.
+    /// The number of pages in the file, known after the first pass.
     counted: Option<u64>,
     digest: Sha256,
 }
 
 impl Image {
-    /// An image of everything up to `revision`. `facts` are of the same moment.
+    /// Creates an image of the store at `revision`. `metadata` must describe the same point in time.
     pub fn new(facts: Facts, revision: Revision) -> Image {
         let rows = Rows::new(Purpose::Image, facts.compacted, revision);
         let pages = Pages { out: Vec::new(), next: FIRST_PAGE };
         Image { facts, rows, keys: Some(Tree::new()), pages, sent: 0, counted: None, digest: Sha256::new() }
     }
 
-    /// Versions that are not dead at this revision are still needed.
+    /// Returns the revision to pin. Reclaim must keep all versions that are visible at or after it.
     pub fn pin(&self) -> Revision {
         self.rows.pin()
     }
 
-    /// Counts pages; to be repeated until it is done, before anything is written.
+    /// Continues the first pass, which counts the pages, until it is done or `budget` is exhausted.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a page or record must be loaded first; call again once it is loaded.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the first pass is already done.
     pub fn count<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<Progress<()>, Cold> {
-        assert!(self.counted.is_none(), "counted twice");
+        assert!(self.counted.is_none(), "the pages have already been counted");
         let passed = self.advance(view, budget, |pages| {
             if pages.out.len() > UNWANTED_MAX {
                 pages.out.clear();
@@ -76,17 +90,25 @@ impl Image {
         Ok(passed.map(|_| ()))
     }
 
-    /// Bytes of the image, once they are counted.
+    /// Returns the size of the image in bytes, excluding the digest.
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`Image::count`] is not done.
     pub fn encoded_len(&self) -> u64 {
-        self.counted.expect("counted before") * PAGE as u64
+        self.counted.expect("the pages must be counted first") * PAGE as u64
     }
 
-    /// Bytes at hand, in order.
+    /// Returns the bytes that have been generated but not yet consumed.
     pub fn at_hand(&self) -> &[u8] {
         &self.pages.out[self.sent..]
     }
 
-    /// The first `len` bytes at hand were sent.
+    /// Marks the first `len` buffered bytes as sent and adds them to the digest.
+    ///
+    /// # Panics
+    ///
+    /// Panics if fewer than `len` bytes are buffered.
     pub fn consume(&mut self, len: usize) {
         self.digest.update(&self.pages.out[self.sent..][..len]);
         self.sent += len;
@@ -95,38 +117,48 @@ impl Image {
         }
     }
 
-    /// Goes on until `wanted` bytes are at hand, or all that are left. `More`: the budget was too small.
+    /// Continues the second pass until at least `min_len` bytes are buffered or the file is complete. Returns
+    /// [`Progress::More`] if `budget` is exhausted before that.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a page or record must be loaded first; call again once it is loaded.
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`Image::count`] is not done.
     pub fn write<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
         wanted: usize,
     ) -> Result<Progress<()>, Cold> {
-        let counted = self.counted.expect("counted before");
+        let counted = self.counted.expect("the pages must be counted first");
         if self.at_hand().len() >= wanted || self.keys.is_none() {
             return Ok(Progress::Done(()));
         }
         let end = self.sent + wanted;
         if let Progress::Done(root) = self.advance(view, budget, |pages| pages.out.len() < end)? {
-            assert_eq!(root + 1, counted, "pages of the second walk");
+            assert_eq!(root + 1, counted, "both passes must produce the same number of pages");
             return Ok(Progress::Done(()));
         }
         Ok(if self.at_hand().len() >= wanted { Progress::Done(()) } else { Progress::More })
     }
 
-    /// SHA-256 of everything that was consumed.
+    /// Returns the SHA-256 of all bytes consumed so far.
     pub fn digest(&self) -> [u8; DIGEST] {
         self.digest.clone().finalize().into()
     }
 
-    /// Passes rows while `on` says so; behind the last one it writes the rest. Returns the last page, which is the root.
+    /// Adds rows to the `key` bucket while `should_continue` returns true. After the last row, it writes the
+    /// other buckets and returns the ID of the root page, which is the last page.
     fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
         mut on: impl FnMut(&mut Pages) -> bool,
     ) -> Result<Progress<u64>, Cold> {
-        let (pages, keys) = (&mut self.pages, self.keys.as_mut().expect("not finished"));
+        let (pages, keys) = (&mut self.pages, self.keys.as_mut().expect("the pass has already finished"));
         let passed = self.rows.advance(view, budget, |row| {
             keys.push(pages, &row.key, row.value);
             on(pages)
@@ -140,7 +172,7 @@ impl Image {
     fn finish(&mut self) -> u64 {
         let pages = &mut self.pages;
         let mut buckets = BTreeMap::new();
-        buckets.insert("key", self.keys.take().expect("not finished").finish(pages));
+        buckets.insert("key", self.keys.take().expect("the pass has already finished").finish(pages));
         for (name, rows) in contents::rows(&self.facts) {
             let mut tree = Tree::new();
             rows.iter().for_each(|(key, value)| tree.push(pages, key, value));
@@ -162,7 +194,8 @@ mod tests {
 
     type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-    /// A bbolt reader, as far as it is needed: rows of the tree at `page`, in order, and the pages it takes.
+    /// A minimal independent bbolt reader. Appends the rows of the tree at `page` to `rows` in order, and
+    /// marks the tree's pages in `seen`.
     fn read(file: &[u8], page: u64, rows: &mut Pairs, seen: &mut [bool]) {
         let bytes = &file[page as usize * PAGE..];
         let long = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
@@ -184,12 +217,12 @@ mod tests {
                 let (at, key) = (element + word(element), word(element + 4));
                 let before = rows.len();
                 read(file, long(element + 8), rows, seen);
-                assert_eq!(rows[before].0, bytes[at..at + key], "the key of a child is its first");
+                assert_eq!(rows[before].0, bytes[at..at + key], "a branch key must be the child's first key");
             }
         }
     }
 
-    /// Reads the file's buckets, and checks that every page is reached.
+    /// Reads all buckets of a file and checks that every page is reachable.
     fn buckets(file: &[u8]) -> BTreeMap<String, Pairs> {
         assert_eq!(file.len() % PAGE, 0);
         let pages = file.len() / PAGE;
@@ -204,12 +237,12 @@ mod tests {
             assert!(rows.is_sorted_by(|a, b| a.0 < b.0), "{rows:?}");
             buckets.insert(String::from_utf8(name).unwrap(), rows);
         }
-        assert_eq!(seen.iter().position(|seen| !seen), Some(0), "the meta pages are in no tree");
+        assert_eq!(seen.iter().position(|seen| !seen), Some(0), "no tree may include a meta page");
         assert!(seen[2..].iter().all(|seen| *seen));
         buckets
     }
 
-    /// Takes an image in slices, with a write and perhaps a compaction between any two.
+    /// Generates an image in slices, with a concurrent put before each slice.
     fn take(world: &mut World, facts: Facts, random: &mut Random) -> Vec<u8> {
         let random_piece = random.below(2);
         let revision = world.store.view().revision;
@@ -248,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_holds_the_rows_of_its_moment() {
+    fn image_is_unaffected_by_concurrent_writes() {
         for (seed, slice_max, evict_one_in) in [(1, 1 << 20, 0), (2, 300, 4)] {
             let mut world = World::new(seed, slice_max, evict_one_in, 300_000);
             let mut random = Random(seed);
@@ -286,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_of_several_levels() {
+    fn multi_level_tree_round_trips() {
         let mut pages = Pages { out: Vec::new(), next: 0 };
         let mut tree = Tree::new();
         let rows: Vec<_> = (0..40_000u32).map(|n| (n.to_be_bytes().to_vec(), vec![7; 300])).collect();

@@ -1,14 +1,14 @@
-//! bbolt's pages.
+//! The layout of bbolt's pages.
 //!
 //! ```text
 //! page header                          leaf element                        branch element
 //!  offset  size                         offset  size                        offset  size
-//!       0     8  page id                     0     4  flags, 1: a bucket         0     4  position of the key
-//!       8     2  flags                       4     4  position of the key        4     4  length of the key
-//!      10     2  count of elements           8     4  length of the key          8     8  page id of the child
-//!      12     4  pages it goes on over      12     4  length of the value
+//!       0     8  page id                     0     4  flags, 1: a bucket         0     4  key position
+//!       8     2  flags                       4     4  key position               4     4  key length
+//!      10     2  count of elements           8     4  key length                 8     8  child page id
+//!      12     4  overflow page count        12     4  value length
 //!
-//! meta, behind the header of pages 0 and 1                       value of a bucket
+//! meta, after the header of pages 0 and 1                        value of a bucket
 //!       0     4  magic ED0CDAED                                       0     8  page id of its root
 //!       4     4  version, 2                                           8     8  sequence, 0
 //!       8     4  page size
@@ -16,70 +16,78 @@
 //!      16     8  page id of the root bucket's root
 //!      24     8  sequence, 0
 //!      32     8  page id of the free list, all ones: not stored
-//!      40     8  first page id that does not exist
+//!      40     8  number of pages in the file
 //!      48     8  transaction id
 //!      56     8  FNV-1a of bytes 0..56
 //! ```
-//! Little endian. Elements follow the header, and keys with their values follow the elements; a position counts from
-//! the start of its element.
+//! Integers are little endian. The elements follow the page header, and the keys and values follow the
+//! elements. A key's position is relative to the start of its element.
 
-/// Bytes of a page, as we write them.
+/// The page size in bytes of the files that Kontiki writes.
 pub const PAGE: usize = 4096;
 
-/// Bytes that a page may have in a file from elsewhere.
+/// The page sizes in bytes that are accepted when reading a file.
 pub const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
 
-/// Bytes of a page's header.
+/// The size of a page header in bytes.
 pub const HEADER: usize = 8 + 2 + 2 + 4;
 
-/// Bytes of an element, of either kind.
+/// The size of a leaf or branch element in bytes.
 pub const ELEMENT: usize = 16;
 
-/// Bytes of the value of a bucket.
+/// The size in bytes of the value that describes a bucket, excluding any inline page.
 pub const BUCKET: usize = 16;
 
-/// The first page behind the two meta pages.
+/// The ID of the first page after the two meta pages.
 pub const FIRST_PAGE: u64 = 2;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
+/// The offset of the checksum in the meta structure, which is also the number of bytes that it covers.
 const META_SUM: usize = 4 + 4 + 4 + 4 + 8 + 8 + 8 + 8 + 8;
 const _: () = assert!(META_SUM == 56 && HEADER == 16);
 
-/// What a page is.
+/// The type of a page, stored in the flags of its header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum Kind {
-    /// Keys and children.
+    /// An inner page with keys and child page IDs.
     Branch = 0x01,
-    /// Keys and values.
+    /// A page with keys and values.
     Leaf = 0x02,
-    /// Where everything begins.
+    /// One of the first two pages, which locate the root bucket.
     Meta = 0x04,
 }
 
-/// Appends a header.
+/// Appends the header of a page with `count` elements that extends over `overflow` additional pages.
+///
+/// # Panics
+///
+/// Panics if `count` does not fit in 16 bits or `overflow` does not fit in 32 bits.
 pub fn put_header(out: &mut Vec<u8>, id: u64, kind: Kind, count: usize, overflow: usize) {
     out.extend_from_slice(&id.to_le_bytes());
     out.extend_from_slice(&(kind as u16).to_le_bytes());
-    out.extend_from_slice(&u16::try_from(count).expect("a page has fewer elements than bytes").to_le_bytes());
-    out.extend_from_slice(&u32::try_from(overflow).expect("a row is smaller than 16 TiB").to_le_bytes());
+    out.extend_from_slice(
+        &u16::try_from(count).expect("the element count must fit in 16 bits").to_le_bytes(),
+    );
+    out.extend_from_slice(&u32::try_from(overflow).expect("a row must be smaller than 16 TiB").to_le_bytes());
 }
 
-/// Appends four words, as both kinds of elements are.
+/// Appends four little-endian 32-bit words, which is the size of a leaf or branch element.
 pub fn put_words(out: &mut Vec<u8>, words: [u32; 4]) {
     words.iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
 }
 
-/// The value of a bucket whose tree begins at `root`.
+/// Encodes the value of a bucket whose root page is `root`.
 pub fn bucket(root: u64) -> [u8; BUCKET] {
     let mut value = [0; BUCKET];
     value[..8].copy_from_slice(&root.to_le_bytes());
     value
 }
 
-/// Appends meta page `id` of an image of `pages` pages, whose root bucket begins at `root`. Of the two, readers take the
-/// one with the greater transaction id.
+/// Appends meta page `id` for a file of `pages` pages whose root bucket has the root page `root`.
+///
+/// Readers use the meta page with the higher transaction ID.
 pub fn put_meta(out: &mut Vec<u8>, id: u64, root: u64, pages: u64, transaction: u64) {
     let end = out.len() + PAGE;
     put_header(out, id, Kind::Meta, 0, 0);
@@ -94,24 +102,25 @@ pub fn put_meta(out: &mut Vec<u8>, id: u64, root: u64, pages: u64, transaction: 
     out.resize(end, 0);
 }
 
-/// What readers want of a meta page.
+/// The fields of a meta page that a reader needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// Bytes of a page: of the system's pages where the file was begun.
+    /// The page size in bytes. bbolt uses the OS page size of the host that created the file.
     pub page_bytes: u64,
-    /// Page id of the root bucket's root.
+    /// The ID of the root bucket's root page.
     pub root: u64,
-    /// First page id that does not exist.
+    /// The number of pages in the file.
     pub pages: u64,
-    /// Transaction id.
+    /// The ID of the bbolt transaction that wrote this meta page.
     pub transaction: u64,
 }
 
 impl Meta {
-    /// Bytes behind the header of its page.
+    /// The size in bytes of the meta structure, which follows the page header.
     pub const LEN: usize = META_SUM + 8;
 
-    /// Reads one; none if it is damaged, or of another format.
+    /// Decodes a meta structure. Returns `None` if its checksum, magic number, version or page size is
+    /// invalid.
     pub fn parse(bytes: &[u8; Meta::LEN]) -> Option<Meta> {
         let [magic, version, page_bytes] = [0, 4, 8].map(|at| u32_at(bytes, at));
         let is_sound = u64_at(bytes, META_SUM) == fnv1a(&bytes[..META_SUM]);
@@ -123,17 +132,29 @@ impl Meta {
     }
 }
 
-/// The number at `at`, which lies in `bytes`.
+/// Reads a little-endian `u16` at offset `at`.
+///
+/// # Panics
+///
+/// Panics if the value extends beyond `bytes`.
 pub fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(bytes[at..at + 2].try_into().expect("two bytes"))
 }
 
-/// The number at `at`, which lies in `bytes`.
+/// Reads a little-endian `u32` at offset `at`.
+///
+/// # Panics
+///
+/// Panics if the value extends beyond `bytes`.
 pub fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
-/// The number at `at`, which lies in `bytes`.
+/// Reads a little-endian `u64` at offset `at`.
+///
+/// # Panics
+///
+/// Panics if the value extends beyond `bytes`.
 pub fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
@@ -149,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_meta_page() {
+    fn meta_page_round_trips_and_detects_corruption() {
         assert_eq!(fnv1a(b""), 0xCBF2_9CE4_8422_2325);
         assert_eq!(fnv1a(b"a"), 0xAF63_DC4C_8601_EC8C);
         let mut page = Vec::new();

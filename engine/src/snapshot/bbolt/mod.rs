@@ -1,19 +1,20 @@
-//! REWRITE: describe this module.
+//! Writes and reads etcd's snapshot file: a bbolt database, called the *image*, followed by its SHA-256.
+//!
+//! `etcdctl snapshot save` stores the bytes that `Maintenance.Snapshot` streams. Kontiki has no bbolt file to
+//! copy, so it generates the image while sending it, front to back, without a temporary file and in bounded
+//! memory. etcd's tools accept the result, and etcd can serve it.
+//!
+//! - [`layout`] defines bbolt's page format, and [`tree`] packs sorted rows into such pages.
+//! - [`contents`] produces etcd's buckets other than `key`.
+//! - [`image`] combines them into a complete file.
+//! - [`read`] parses a file written by etcd or Kontiki, and [`restore`] creates a data directory from it.
+//!
+//! The gRPC messages are in the `net` crate. The format and its names come from go.etcd.io/bbolt (`page.go`,
+//! `meta.go`) and etcd's `server/storage/schema`.
 
-// What etcd keeps besides keys.
 pub mod contents;
-
-// The whole file, in two passes.
 pub mod image;
-
-// Pages, byte by byte.
 pub mod layout;
-
-// Such a file read, whoever wrote it.
 pub mod read;
-
-// What it holds, as the first state of a new cluster.
 pub mod restore;
-
-// Rows in order into pages in order.
 pub mod tree;

@@ -1,7 +1,7 @@
-//! A database file of etcd, page by page: a snapshot, or a copy of `member/snap/db`.
+//! Reads an etcd database file: a snapshot, or a copy of `member/snap/db`.
 //!
-//! Nothing in it is believed. Every position is looked up before it is followed, and whoever passes more pages than there
-//! are has met one twice and gives up.
+//! The file is untrusted input. Every offset and page ID is bounds-checked before it is followed, and a
+//! traversal is limited in depth and to the number of pages in the file.
 
 use std::io;
 
@@ -13,84 +13,85 @@ use super::layout::{BUCKET, ELEMENT, FIRST_PAGE, HEADER, Kind, Meta, PAGE_SIZES,
 use crate::disk::DiskError;
 use crate::mvcc::index::layout::CHAIN_MAX;
 
-/// Fills a buffer with the file's bytes from an offset on.
+/// A function that fills a buffer with the bytes of the file at the given offset.
 pub type ReadAt<'a> = &'a dyn Fn(&mut [u8], u64) -> io::Result<()>;
 
-/// Levels of a tree. One of 2^63 bytes has fewer.
+/// Maximum depth of a tree. Even a file of 2^63 bytes needs fewer levels.
 const DEPTH_MAX: u32 = 64;
 
-/// Bytes of a row: no index takes longer keys, and no server such requests.
+/// Maximum size in bytes of a row's key and value. The index cannot store longer keys, and no server accepts
+/// requests of this size.
 const ROW_LEN_MAX: usize = CHAIN_MAX - 64;
 
-/// Bytes that are hashed at once.
+/// The size in bytes of each read while the file is hashed.
 const HASHED_AT_ONCE: usize = 1 << 20;
 
-/// Why a file cannot be restored.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// An error reading a snapshot file. The messages for a missing or wrong hash are etcd's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// It cannot be read.
+    /// Reading the file failed.
+    #[error(transparent)]
     Disk(DiskError),
-    /// It ends without a hash.
+    /// The file does not end with a SHA-256 digest.
+    #[error("snapshot missing hash but --skip-hash-check=false")]
     NoHash,
-    /// Its hash is of something else.
+    /// The digest at the end of the file does not match its contents.
+    #[error("expected sha256 [{}], got [{}]", go_byte_list(.expected), go_byte_list(.found))]
     Hash {
-        /// What it says.
+        /// The digest stored in the file.
         expected: [u8; DIGEST],
-        /// What it should say.
+        /// The digest computed from the contents.
         found: [u8; DIGEST],
     },
-    /// What it holds makes no sense.
+    /// The contents are malformed. The string describes the fault.
+    #[error("the snapshot file is corrupt: {0}")]
     Damaged(String),
 }
 
-/// The first two in etcd's words, numbers as Go prints them.
-impl std::fmt::Display for Error {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let list = |hash: &[u8; DIGEST]| hash.map(|byte| byte.to_string()).join(" ");
-        match self {
-            Error::Disk(error) => error.fmt(f),
-            Error::NoHash => f.write_str("snapshot missing hash but --skip-hash-check=false"),
-            Error::Hash { expected, found } => {
-                write!(f, "expected sha256 [{}], got [{}]", list(expected), list(found))
-            }
-            Error::Damaged(what) => write!(f, "the snapshot is damaged: {what}"),
-        }
-    }
+/// Formats a digest as Go prints the elements of a byte slice: decimal numbers separated by spaces.
+fn go_byte_list(digest: &[u8; DIGEST]) -> String {
+    digest.map(|byte| byte.to_string()).join(" ")
 }
 
-impl std::error::Error for Error {}
-
-/// An open file.
+/// An open bbolt file.
 pub struct Database<'a> {
     read: ReadAt<'a>,
     meta: Meta,
-    /// Names and values of the buckets.
+    /// The rows of the root bucket, which map each bucket's name to its location.
     buckets: Rows,
 }
 
-/// A row of a leaf.
+/// An element of a leaf page.
 struct Item<'a> {
     is_bucket: bool,
     key: &'a [u8],
     value: &'a [u8],
 }
 
-/// Takes items, in order.
+/// A callback that receives the elements of a tree in key order.
 type Each<'a, E> = &'a mut dyn FnMut(Item<'_>) -> Result<(), E>;
 
 impl<'a> Database<'a> {
-    /// Opens a file of `len` bytes, after a look at its hash, unless that is skipped.
+    /// Opens a file of `len` bytes. Verifies its SHA-256 digest first, unless `skip_hash_check` is set.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`Error`] if reading fails, the digest is missing or wrong, the file is truncated, or its
+    /// meta pages or root bucket are corrupt.
     pub fn open(read: ReadAt<'a>, len: u64, skip_hash_check: bool) -> Result<Database<'a>, Error> {
         let len = check_hash(read, len, skip_hash_check)?;
         let meta = newest_meta(read, len)?;
         if meta.pages.checked_mul(meta.page_bytes).is_none_or(|needed| needed > len) {
-            return Err(Error::Damaged("its end is missing".into()));
+            return Err(Error::Damaged("the file is truncated".into()));
         }
         let mut database = Database { read, meta, buckets: Rows::new() };
         let mut buckets = Rows::new();
         database.walk(meta.root, &mut |item: Item<'_>| {
             if !item.is_bucket || item.value.len() < BUCKET {
-                return Err(Error::Damaged(format!("{} is no bucket", item.key.escape_ascii())));
+                return Err(Error::Damaged(format!(
+                    "root entry {} is not a bucket",
+                    item.key.escape_ascii()
+                )));
             }
             buckets.insert(item.key.to_vec(), item.value.to_vec());
             Ok(())
@@ -99,26 +100,34 @@ impl<'a> Database<'a> {
         Ok(database)
     }
 
-    /// Gives each row of a bucket to `each`, in order. One that is not there has none.
+    /// Calls `visit` with the key and value of each row of `bucket`, in order. A missing bucket has no rows.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error from `visit`, or an [`Error`] if a page cannot be read or is corrupt.
     pub fn each<E: From<Error>>(
         &self,
         bucket: &str,
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let Some(value) = self.buckets.get(bucket.as_bytes()) else { return Ok(()) };
-        let damaged = || Error::Damaged(format!("a row of the bucket {bucket} makes no sense"));
+        let damaged = || Error::Damaged(format!("bucket {bucket} contains a malformed row"));
         let mut row = |item: Item<'_>| match item.is_bucket {
             true => Err(damaged().into()),
             false => each(item.key, item.value),
         };
         match u64_at(value, 0) {
-            // A small bucket is a leaf without a page.
+            // Root page 0 marks an inline bucket, whose single leaf is stored in the bucket's value.
             0 => items(&value[BUCKET..]).try_for_each(|item| row(item.ok_or_else(damaged)?)),
             root => self.walk(root, &mut row),
         }
     }
 
-    /// All rows of a small bucket.
+    /// Reads all rows of `bucket` into memory. Use it only for small buckets.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`Error`] if a page cannot be read or is corrupt.
     pub fn rows(&self, bucket: &str) -> Result<Rows, Error> {
         let mut rows = Rows::new();
         self.each(bucket, |key, value| {
@@ -133,7 +142,8 @@ impl<'a> Database<'a> {
         self.descend(root, 0, &mut left, each)
     }
 
-    /// Passes the tree below a page; `left` is how many pages may still follow.
+    /// Visits the subtree at page `id`. `pages_left` is the number of pages that the traversal may still
+    /// read.
     fn descend<E: From<Error>>(
         &self,
         id: u64,
@@ -141,7 +151,7 @@ impl<'a> Database<'a> {
         left: &mut u64,
         each: Each<'_, E>,
     ) -> Result<(), E> {
-        let damaged = || Error::Damaged(format!("page {id} makes no sense"));
+        let damaged = || Error::Damaged(format!("page {id} is malformed"));
         let page = self.page(id)?.ok_or_else(damaged)?;
         let passed = page.len() as u64 / self.meta.page_bytes;
         *left = left.checked_sub(passed).filter(|_| depth < DEPTH_MAX).ok_or_else(damaged)?;
@@ -160,7 +170,7 @@ impl<'a> Database<'a> {
         Ok(())
     }
 
-    /// A page with those that it goes on over; none if there is no such page.
+    /// Reads a page and its overflow pages. Returns `None` if `id` or the page header is invalid.
     fn page(&self, id: u64) -> Result<Option<Vec<u8>>, Error> {
         let Meta { page_bytes, pages, .. } = self.meta;
         if !(FIRST_PAGE..pages).contains(&id) {
@@ -178,14 +188,14 @@ impl<'a> Database<'a> {
     }
 }
 
-/// Bytes that the file has; the caller knows that it has as many.
+/// Reads `len` bytes at `offset`. The caller must have checked that they are within the file.
 fn read(read: ReadAt<'_>, offset: u64, len: u64) -> Result<Vec<u8>, Error> {
     let mut bytes = vec![0; len as usize];
     read(&mut bytes, offset).map_err(|error| Error::Disk(DiskError::new("read the snapshot", &error)))?;
     Ok(bytes)
 }
 
-/// The items of a leaf; none in the place of one that reaches beyond it.
+/// Iterates over the elements of a leaf. Yields `None` for an element that is out of bounds or too large.
 fn items(page: &[u8]) -> impl Iterator<Item = Option<Item<'_>>> {
     let count = if page.len() < HEADER { 0 } else { u16_at(page, 10) };
     (0..usize::from(count)).map(move |n| {
@@ -199,7 +209,9 @@ fn items(page: &[u8]) -> impl Iterator<Item = Option<Item<'_>>> {
     })
 }
 
-/// Length of the file without the hash that may follow it. Only pages end at a multiple of 512.
+/// Verifies the trailing digest unless `skip` is set, and returns the length of the file without it.
+///
+/// The pages always add up to a multiple of 512 bytes, so the length shows whether a digest is present.
 fn check_hash(read_at: ReadAt<'_>, len: u64, skip: bool) -> Result<u64, Error> {
     if len % 512 != DIGEST as u64 {
         return if skip { Ok(len) } else { Err(Error::NoHash) };
@@ -213,11 +225,11 @@ fn check_hash(read_at: ReadAt<'_>, len: u64, skip: bool) -> Result<u64, Error> {
         hash.update(read(read_at, at, (end - at).min(HASHED_AT_ONCE as u64))?);
     }
     let found: [u8; DIGEST] = hash.finalize().into();
-    let expected = *read(read_at, end, DIGEST as u64)?.first_chunk().expect("as many were read");
+    let expected = *read(read_at, end, DIGEST as u64)?.first_chunk().expect("a whole digest was read");
     if found == expected { Ok(end) } else { Err(Error::Hash { expected, found }) }
 }
 
-/// The newer one of the two meta pages, or the one that is sound.
+/// Returns the newer of the two meta pages, or the intact one if the other is corrupt.
 fn newest_meta(read_at: ReadAt<'_>, len: u64) -> Result<Meta, Error> {
     let meta_at = |page: u64| -> Result<Option<Meta>, Error> {
         let at = page + HEADER as u64;
@@ -225,18 +237,18 @@ fn newest_meta(read_at: ReadAt<'_>, len: u64) -> Result<Meta, Error> {
             return Ok(None);
         }
         let bytes = read(read_at, at, Meta::LEN as u64)?;
-        Ok(Meta::parse(bytes.first_chunk().expect("as many were read")))
+        Ok(Meta::parse(bytes.first_chunk().expect("a whole meta structure was read")))
     };
     let first = meta_at(0)?;
     let mut second = None;
-    // The second one is a page further. Without the first nobody knows how far that is.
+    // The offset of the second meta page is the page size. If the first is corrupt, try every page size.
     for page_bytes in PAGE_SIZES {
         if second.is_none() && first.is_none_or(|first| first.page_bytes == page_bytes) {
             second = meta_at(page_bytes)?.filter(|meta| meta.page_bytes == page_bytes);
         }
     }
     let newest = first.into_iter().chain(second).max_by_key(|meta| meta.transaction);
-    newest.ok_or_else(|| Error::Damaged("it has no meta page, as etcd's files have".into()))
+    newest.ok_or_else(|| Error::Damaged("no valid bbolt meta page was found".into()))
 }
 
 #[cfg(test)]
@@ -245,7 +257,7 @@ mod tests {
     use crate::snapshot::bbolt::layout::{PAGE, bucket, put_header, put_meta, put_words};
     use crate::snapshot::bbolt::tree::{Pages, Tree};
 
-    /// What `read` says of bytes in memory.
+    /// Opens an in-memory file and reads all of its buckets.
     fn open(file: &[u8], skip_hash_check: bool) -> Result<Vec<(String, Rows)>, Error> {
         let read = |buffer: &mut [u8], at: u64| -> io::Result<()> {
             let bytes = file.get(at as usize..).and_then(|rest| rest.get(..buffer.len()));
@@ -257,7 +269,7 @@ mod tests {
         names.map(|name| database.rows(&name).map(|rows| (name, rows))).collect()
     }
 
-    /// A file with one bucket of three levels and a row that is longer than a page.
+    /// Builds a file with one bucket that has three levels and a row larger than a page.
     fn file() -> (Vec<u8>, Rows) {
         let mut pages = Pages { out: Vec::new(), next: FIRST_PAGE };
         let mut rows: Rows = (0..90u32).map(|n| (n.to_be_bytes().repeat(150), vec![7; 300])).collect();
@@ -275,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_is_read_as_it_was_written() {
+    fn written_file_is_read_back_and_its_hash_is_checked() {
         let (mut file, rows) = file();
         let expected = Ok(vec![("key".to_owned(), rows)]);
         assert_eq!(open(&file, true), expected);
@@ -287,7 +299,7 @@ mod tests {
         let error = open(&file, false).unwrap_err().to_string();
         assert!(error.starts_with(&format!("expected sha256 [{} ", hash[0])), "{error}");
         assert_eq!(open(&file, true), expected);
-        // Either meta page will do.
+        // One intact meta page is sufficient.
         file[20] ^= 1;
         assert_eq!(open(&file, true), expected);
         file[PAGE + 20] ^= 1;
@@ -295,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_bucket_may_stand_in_its_parent() {
+    fn inline_bucket_is_read() {
         let mut inline = bucket(0).to_vec();
         put_header(&mut inline, 0, Kind::Leaf, 1, 0);
         put_words(&mut inline, [0, ELEMENT as u32, 1, 2]);
@@ -312,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn circles_end() {
+    fn traversal_is_bounded_by_the_page_count() {
         let mut file = Vec::new();
         (0..2).for_each(|id| put_meta(&mut file, id, FIRST_PAGE, FIRST_PAGE + 1, 1));
         put_header(&mut file, FIRST_PAGE, Kind::Branch, 200, 0);
@@ -322,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_no_panic() {
+    fn corrupt_or_truncated_file_does_not_panic() {
         let (file, _) = file();
         for at in (0..file.len()).step_by(61).chain(0..3 * PAGE) {
             let mut damaged = file.clone();
@@ -330,7 +342,7 @@ mod tests {
             let _ = open(&damaged, true);
         }
         for len in (0..file.len()).step_by(509) {
-            assert!(open(&file[..len], true).is_err(), "cut to {len} bytes");
+            assert!(open(&file[..len], true).is_err(), "truncated to {len} bytes");
         }
     }
 }

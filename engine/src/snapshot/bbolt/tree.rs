@@ -1,24 +1,24 @@
-//! Rows in order into pages in order: a B+tree written from the bottom, each page as soon as it is full.
+//! Writes a bbolt B+tree bottom-up from sorted rows, emitting each page as soon as it is full.
 //!
-//! What is kept is one unfinished page a level, and a row that is longer than a page as a whole. A branch follows its
-//! children in the file; readers do not mind.
+//! Memory use is one unfinished page per level; a row that is larger than a page is held whole. A branch page
+//! follows its children in the file, which bbolt permits.
 
 use super::layout::{self, ELEMENT, HEADER, Kind, PAGE};
 
-/// Where pages go.
+/// The output of one or more trees, with sequentially numbered pages.
 #[derive(Debug)]
 pub struct Pages {
-    /// Bytes of finished pages.
+    /// The bytes of the finished pages.
     pub out: Vec<u8>,
-    /// The id of the next one.
+    /// The ID of the next page.
     pub next: u64,
 }
 
-/// A bucket being written.
+/// The writer of one bucket's tree.
 #[derive(Debug)]
 pub struct Tree {
     leaf: Node,
-    /// From the level above the leaves up.
+    /// The unfinished branch page of each level, starting with the parent of the leaves.
     branches: Vec<Node>,
 }
 
@@ -27,37 +27,37 @@ pub struct Tree {
 struct Node {
     kind: Kind,
     elements: Vec<Element>,
-    /// Keys and values, one behind the other.
+    /// The concatenated keys and values of the elements.
     data: Vec<u8>,
 }
 
-/// A row, or a child and its smallest key.
+/// A row of a leaf, or a child of a branch. `key_len` and `value_len` are in bytes.
 #[derive(Debug)]
 struct Element {
     key: usize,
     value: usize,
-    /// A leaf's: 1 for a bucket. A branch's: the child.
+    /// In a leaf, the flags (1 for a bucket). In a branch, the child's page ID.
     extra: u64,
 }
 
-/// A page that was written, as its parent names it.
+/// A finished page that is to be added to its parent.
 struct Child {
     first_key: Vec<u8>,
     id: u64,
 }
 
 impl Tree {
-    /// No rows yet.
+    /// Creates an empty tree.
     pub fn new() -> Tree {
         Tree { leaf: Node::new(Kind::Leaf), branches: Vec::new() }
     }
 
-    /// Adds a row; keys ascend.
+    /// Adds a row. Keys must be added in ascending order.
     pub fn push(&mut self, pages: &mut Pages, key: &[u8], value: &[u8]) {
         self.add(pages, key, value, 0);
     }
 
-    /// Adds a bucket whose tree begins at `root`, among the rows of the root bucket.
+    /// Adds to the root bucket an entry for the bucket `name`, whose root page is `root`.
     pub fn push_bucket(&mut self, pages: &mut Pages, name: &str, root: u64) {
         self.add(pages, name.as_bytes(), &layout::bucket(root), 1);
     }
@@ -81,13 +81,14 @@ impl Tree {
         self.branches[level].push(&child.first_key, &[], child.id);
     }
 
-    /// Writes what is unfinished. Returns the page the tree begins at.
+    /// Writes the unfinished pages and returns the ID of the root page.
     pub fn finish(mut self, pages: &mut Pages) -> u64 {
         let mut child = self.leaf.write(pages);
         let mut level = 0;
         while level < self.branches.len() {
             self.add_child(pages, level, child);
-            // A level begins when a page below it is full, and the rest of that level follows: two at least.
+            // A level is created for a full page and then also receives that page's successor, so the root
+            // has at least two children.
             assert!(level + 1 < self.branches.len() || self.branches[level].elements.len() > 1);
             child = self.branches[level].write(pages);
             level += 1;
@@ -111,7 +112,8 @@ impl Node {
         HEADER + self.elements.len() * ELEMENT + self.data.len()
     }
 
-    /// Whether an element with `len` bytes of data stays on the page; an empty page takes any.
+    /// Returns whether an element with `len` bytes of data fits. An empty page accepts an element of any
+    /// size.
     fn fits(&self, len: usize) -> bool {
         self.elements.is_empty() || self.size() + ELEMENT + len <= PAGE
     }
@@ -122,7 +124,7 @@ impl Node {
         self.data.extend_from_slice(value);
     }
 
-    /// Writes the page out and begins the next one.
+    /// Appends the page to the output and resets the node for the next page.
     fn write(&mut self, pages: &mut Pages) -> Child {
         let count = self.size().div_ceil(PAGE);
         let child = Child {
@@ -134,7 +136,7 @@ impl Node {
         layout::put_header(out, child.id, self.kind, self.elements.len(), count - 1);
         let mut position = self.elements.len() * ELEMENT;
         for element in &self.elements {
-            let word = |len: usize| u32::try_from(len).expect("a row is smaller than 4 GiB");
+            let word = |len: usize| u32::try_from(len).expect("a row must be smaller than 4 GiB");
             let (at, key, value) = (word(position), word(element.key), word(element.value));
             layout::put_words(
                 out,

@@ -1,6 +1,7 @@
-//! A store out of an imported history: the index record by record, and one checkpoint at the end.
+//! Builds the index for an imported history, record by record, and commits it with a single checkpoint.
 //!
-//! Nothing that was there before is touched until that checkpoint is durable, and then it goes.
+//! Both Raft snapshot installation and snapshot file restore use this module. The member's previous state is
+//! not touched until that checkpoint is durable; its files are deleted afterwards.
 
 use std::collections::BTreeSet;
 
@@ -21,15 +22,19 @@ use crate::replica::maintenance::checkpoint_meta::{Members, Payload};
 use crate::types::{LeaseId, Revision, Seq};
 use crate::wal::EntryId;
 
-/// A store being built.
+/// Builds a new index in memory.
 pub struct Build {
     index: Index<pager::Writer>,
+    /// The reclaim watermark of the source. Records that are obsolete at this revision must be absent.
     floor: Revision,
+    /// The sequence number and revision of the last record added.
     last: (Seq, Revision),
 }
 
 impl Build {
-    /// An empty one, in pages of `writer`, which has none of a tree yet. Records that are dead at `floor` will be missing.
+    /// Starts an empty index in the pages of `writer`, which must not contain a tree yet.
+    ///
+    /// The records to be added must not include any that a compaction at `watermark` makes obsolete.
     pub fn begin(writer: pager::Writer, floor: Revision) -> Build {
         let mut build =
             Build { index: Index::new(writer, Root::EMPTY), floor, last: (Seq(0), Revision::INITIAL) };
@@ -37,58 +42,83 @@ impl Build {
         build
     }
 
-    /// The last record, and its revision.
+    /// Returns the sequence number and revision of the last record added.
     pub fn last(&self) -> (Seq, Revision) {
         self.last
     }
 
-    /// The newest version of a key.
+    /// Returns the sequence number of the newest record of `key` added so far.
     pub fn newest(&self, key: &[u8]) -> Option<Seq> {
-        self.index.get(key).expect("all pages are in memory").map(|entry| entry.seq)
+        self.index.get(key).expect("all pages of a new index are in memory").map(|entry| entry.seq)
     }
 
-    /// Adds a row of a small table.
+    /// Adds a row to a metadata table.
     pub fn row(&mut self, table: Table, key: &[u8], value: &[u8]) {
-        self.index.put_row(table, key, value).expect("all pages of a new tree are in memory");
+        self.index.put_row(table, key, value).expect("all pages of a new index are in memory");
     }
 
-    /// Indexes the next record.
+    /// Adds the next record to the index and updates the key's lease attachment.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Corrupt`] if the record is out of order, or if it shows that an obsolete record was
+    /// sent.
     pub fn add(&mut self, Hint { key, mut entry }: Hint<'_>) -> Result<(), Error> {
         let KeyEntry { seq, modified: main, tombstone, .. } = entry;
         if seq <= self.last.0 || main < self.last.1 {
-            return Err(Error::Damaged(format!("record {seq} of revision {main} behind {:?}", self.last)));
+            return Err(Error::Damaged(format!(
+                "record {seq} at revision {main} is out of order after {:?}",
+                self.last
+            )));
         }
         self.last = (seq, main);
-        let older = self.index.get(key).expect("all pages are in memory");
-        // The sender leaves out what is dead: by halves it could bring a deleted key back. A tombstone of the floor itself is
-        // alive, also where its own revision wrote the key again.
+        let older = self.index.get(key).expect("all pages of a new index are in memory");
+        // The sender must omit all obsolete records, because omitting only some could resurrect a deleted
+        // key. A tombstone exactly at the watermark is not obsolete, even if the same revision wrote the key
+        // again.
         let replaced = older.is_some_and(|older| !older.tombstone || older.modified < self.floor);
         if main <= self.floor && (replaced || (tombstone && main < self.floor)) {
-            return Err(Error::Damaged(format!("record {seq} of revision {main} is dead at {}", self.floor)));
+            return Err(Error::Damaged(format!(
+                "record {seq} at revision {main} should have been reclaimed at revision {}",
+                self.floor
+            )));
         }
         self.attach(key, older.map_or(LeaseId::NONE, |older| older.lease), entry.lease);
+        // A tombstone's hint lacks the create revision and version of the key that it deletes.
         if let Some(ended) = older.filter(|_| tombstone) {
             (entry.created, entry.version) = (ended.created, ended.version);
         }
-        self.index.put(key, &entry).expect("all pages are in memory");
+        self.index.put(key, &entry).expect("all pages of a new index are in memory");
         Ok(())
     }
 
+    /// Moves `key` from the key list of lease `from` to that of lease `to`.
     fn attach(&mut self, key: &[u8], from: LeaseId, to: LeaseId) {
         if from == to {
             return;
         }
         if from != LeaseId::NONE {
             let row = lease::attachment_row(from, key);
-            self.index.remove_row(Table::LeaseKeys, &row).expect("all pages are in memory");
+            self.index.remove_row(Table::LeaseKeys, &row).expect("all pages of a new index are in memory");
         }
         if to != LeaseId::NONE {
             self.row(Table::LeaseKeys, &lease::attachment_row(to, key), &[]);
         }
     }
 
-    /// Writes the index with its one meta page. The `chunks` of its records are durable; the newest revisions may be without
-    /// records.
+    /// Writes the index as one checkpoint, which replaces the previous state.
+    ///
+    /// `chunks` locates the records, which must already be durable. `state.revision` may be higher than the
+    /// revision of the last record. All other history segments on the disk are scheduled for deletion.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::DiskFull`] if the index does not fit, and [`Error::Disk`] or [`Error::Index`] if a
+    /// disk operation fails.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `state.revision` is lower than the revision of the last record.
     pub fn finish(
         mut self,
         disk: &mut dyn Disk,
@@ -97,7 +127,7 @@ impl Build {
         applied: EntryId,
         members: &Members,
     ) -> Result<(), Error> {
-        assert!(state.revision >= self.last.1, "{state:?} behind {:?}", self.last);
+        assert!(state.revision >= self.last.1, "{state:?} is older than the last record {:?}", self.last);
         let segment = |(file, _): &(FileName, u64)| match file {
             FileName::History(segment) => Some(*segment),
             _ => None,
@@ -135,8 +165,8 @@ mod tests {
     use crate::request::{DeleteRange, KeyRange, Op as TxnOp, Put, Txn, Write};
 
     #[test]
-    fn a_key_that_the_floors_own_revision_deleted_and_wrote_again_is_no_damage() {
-        // The simulator found it: cluster 688.
+    fn key_deleted_and_rewritten_at_the_watermark_is_accepted() {
+        // Regression test for a failure that the simulator found with cluster seed 688.
         let put = |value: &'static [u8]| Put { key: b"k", value, ..Put::default() };
         let mut world = World::new(1, 20, usize::MAX, 1 << 20);
         world.run(&Write::Put(put(b"before"))).unwrap();
@@ -158,13 +188,13 @@ mod tests {
                 sent += 1;
             }
         }
-        assert_eq!(sent, 2, "the tombstone and what was put behind it");
+        assert_eq!(sent, 2, "expected the tombstone and the put that follows it");
         let entry = build.index.get(b"k").unwrap().unwrap();
         assert_eq!((entry.seq, entry.modified, entry.version), (floor_last, floor, 1));
     }
 
     #[test]
-    fn the_newest_revisions_may_be_without_records() {
+    fn revision_may_be_higher_than_that_of_the_last_record() {
         let limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
         let mut disk = MemDisk::new();
         let writer = pager::open(&mut disk, None, limits).unwrap().writer;

@@ -1,18 +1,22 @@
-//! Pieces of a transfer as bytes, in messages and in the spool.
+//! The encoding of snapshot chunks, the units of a Raft snapshot in peer messages and in the spool file.
+//!
+//! A snapshot chunk is unrelated to a *history chunk*, which is the unit in which the history stores records.
 //!
 //! ```text
 //!  offset  size
-//!       0     4  length of the rest
-//!       4     4  CRC-32 of it
-//!       8     1  kind: 1 head, 2 records, 3 commit, 4 chunks, 5 hints
-//!       9     -  head: index 8, term 8, revision 8, compaction 8, floor 8, last sequence number 8, length of members 4,
-//!                members, then rows {table 1, length of key 4, key, length of value 4, value}
-//!                records: at 8, behind 8, records as the history stores them, each padded to 8
-//!                commit: nothing
-//!                chunks: {key 8, row 52} as the index has them
-//!                hints: one behind the other (`hint`)
+//!       0     4  length of the body, which starts at offset 8
+//!       4     4  CRC-32 of the body
+//!       8     1  kind: 1 header, 2 records, 3 commit, 4 history chunks, 5 hints
+//!       9     -  header: index 8, term 8, revision 8, compaction revision 8, reclaim watermark 8,
+//!                last sequence number 8, length of members 4, members,
+//!                then rows {table 1, length of key 4, key, length of value 4, value}
+//!                records: start 8, end 8, records as the history stores them, each padded to 8
+//!                commit: empty
+//!                history chunks: a sequence of {key 8, row 52} as the index stores them
+//!                hints: a sequence of hints (see `hint`)
 //! ```
-//! Little endian. Messages bring the head and records; the spool holds head, hints, chunks and commit.
+//! Integers are little endian, and sizes are in bytes. Peer messages carry the header and the records. The
+//! spool file contains the header, the hints, the history chunk list and the commit.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -24,53 +28,55 @@ use crate::replica::maintenance::checkpoint_meta::Members;
 use crate::types::{Revision, Seq};
 use crate::wal::EntryId;
 
-/// Bytes before the kind.
+/// The size in bytes of the length and checksum that precede the body of a chunk.
 pub const PREFIX: usize = 8;
 
-/// What a transfer begins with.
+/// The first chunk of a Raft snapshot, which contains everything except the history records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// The last entry whose effect the state holds.
+    /// The last log entry whose effect the snapshot includes.
     pub applied: EntryId,
-    /// Revisions.
+    /// The current and compaction revisions.
     pub state: State,
-    /// Records that are dead at this revision are missing, and no others.
+    /// The sender's reclaim watermark. The snapshot omits exactly the records that are obsolete at this
+    /// revision.
     pub floor: Revision,
-    /// The last record.
+    /// The sequence number of the last record.
     pub last_seq: Seq,
-    /// Who belongs to the cluster.
+    /// The Raft configuration.
     pub members: Members,
-    /// Rows of the small tables.
+    /// The rows of the metadata tables, as (table, key, value).
     pub rows: Vec<(Table, Vec<u8>, Vec<u8>)>,
 }
 
-/// Tables that go row by row; the others follow from the records.
+/// The metadata tables that are sent in the header. The receiver rebuilds the other tables itself.
 pub const TABLES: [Table; 4] = [Table::Alarm, Table::Auth, Table::Lease, Table::Member];
 
-/// Part of a transfer.
+/// One unit of a Raft snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
-    /// The beginning.
+    /// The first chunk.
     Head(Box<Head>),
-    /// Records.
+    /// A batch of history records.
     Records {
-        /// No record before this one is missing.
+        /// The first sequence number that this chunk covers. Earlier chunks cover all lower ones.
         at: Seq,
-        /// Where the next piece begins.
+        /// The sequence number at which the next chunk starts.
         behind: Seq,
-        /// The records.
+        /// The encoded records. Obsolete records in `start..end` are omitted.
         bytes: Bytes,
     },
-    /// What the receiver has noted of some records.
+    /// Encoded hints for a batch of records. Occurs only in the spool file.
     Hints(Bytes),
-    /// Where the receiver has put all records.
+    /// The locations of the history chunks that the receiver wrote. Occurs only in the spool file.
     Chunks(Vec<ChunkInfo>),
-    /// All is here, and the log says so.
+    /// Marks that the snapshot is complete and recorded in the WAL. Occurs only in the spool file.
     Commit,
 }
 
 impl Piece {
-    /// Where it begins: 0 for the head.
+    /// Returns the chunk's position in the transfer: 0 for the header, the first sequence number for records,
+    /// and `u64::MAX` for chunks that are never sent.
     pub fn at(&self) -> Seq {
         match self {
             Piece::Head(_) => Seq(0),
@@ -79,7 +85,7 @@ impl Piece {
         }
     }
 
-    /// Where the next one begins.
+    /// Returns the position of the next chunk, or `u64::MAX` for chunks that are never sent.
     pub fn behind(&self) -> Seq {
         match self {
             Piece::Head(_) => Seq(1),
@@ -88,7 +94,7 @@ impl Piece {
         }
     }
 
-    /// The bytes.
+    /// Encodes the chunk, including its length and checksum.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u64_le(0);
@@ -134,12 +140,13 @@ impl Piece {
         out.freeze()
     }
 
-    /// How many bytes of a piece follow its [`PREFIX`].
+    /// Returns the number of bytes that follow `prefix` in its chunk.
     pub fn len_of(prefix: &[u8; PREFIX]) -> usize {
         u32::from_le_bytes([prefix[0], prefix[1], prefix[2], prefix[3]]) as usize
     }
 
-    /// Reads [`Piece::encode`]'s bytes, which come from a disk or a peer; `None` if they are none.
+    /// Decodes one chunk from the disk or from a peer. Returns `None` if it is truncated, corrupt or
+    /// malformed.
     pub fn decode(bytes: &Bytes) -> Option<Piece> {
         let prefix = bytes.first_chunk::<PREFIX>()?;
         let body = bytes.slice(PREFIX..);
@@ -181,7 +188,7 @@ impl Piece {
     }
 }
 
-/// The records of a piece; `None` in the place of one that is damaged.
+/// Iterates over the records of a [`SnapshotChunk::Records`]. At a corrupt record, it yields `None` and ends.
 pub fn records(mut bytes: &[u8]) -> impl Iterator<Item = Option<Record<'_>>> {
     std::iter::from_fn(move || {
         if bytes.is_empty() {
@@ -198,7 +205,7 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// What is not read yet.
+/// A cursor over the bytes that have not been decoded yet.
 struct Rest<'a>(&'a [u8]);
 
 impl<'a> Rest<'a> {
@@ -225,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_round_trip_and_damage_is_none() {
+    fn chunks_round_trip_and_corruption_is_detected() {
         let members = Members { conf_state: ConfState::new([MemberId(1), MemberId(2)], []), index: 2 };
         let head = Head {
             applied: EntryId { index: 9, term: 3 },
@@ -242,16 +249,24 @@ mod tests {
         assert_eq!(
             Piece::decode(&Bytes::from_static(&[0; PREFIX])),
             None,
-            "nothing has the checksum of nothing"
+            "an all-zero prefix has a valid checksum but is not a chunk"
         );
         for piece in [Piece::Head(Box::new(head)), records, Piece::Hints("hints".into()), Piece::Commit] {
             let bytes = piece.encode();
             assert_eq!(Piece::decode(&bytes), Some(piece.clone()));
-            for at in 0..bytes.len() {
+            for offset in 0..bytes.len() {
                 let mut damaged = bytes.to_vec();
-                damaged[at] ^= 4;
-                assert_eq!(Piece::decode(&Bytes::from(damaged)), None, "{piece:?} at {at}");
-                assert_eq!(Piece::decode(&bytes.slice(..at)), None, "{piece:?} up to {at}");
+                damaged[offset] ^= 4;
+                assert_eq!(
+                    Piece::decode(&Bytes::from(damaged)),
+                    None,
+                    "{piece:?} corrupted at byte {offset}"
+                );
+                assert_eq!(
+                    Piece::decode(&bytes.slice(..offset)),
+                    None,
+                    "{piece:?} truncated to {offset} bytes"
+                );
             }
         }
     }

@@ -1,9 +1,12 @@
-//! What the index needs of a record, noted while it passes: a state is indexed without reading its values back.
+//! Hints: the part of a history record that the index needs.
 //!
-//! The idea and the name are those of Bitcask's hint files.
+//! The receiver of a Raft snapshot saves a hint for each record as it arrives, so that it can later build the
+//! index without reading the values back.
+//!
+//! The idea and the name come from Bitcask's hint files.
 //!
 //! ```text
-//! length of key u32 │ length of entry u8 │ key │ entry, as the index has it
+//! length of key u32 │ length of entry u8 │ key │ entry, as the index stores it
 //! ```
 
 use crate::mvcc::history::record::Record;
@@ -15,12 +18,14 @@ use crate::types::{LeaseId, Revision};
 pub struct Hint<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// Its entry if this were its only version: a tombstone knows nothing of the generation that it ends.
+    /// The index entry derived from this record alone. For a tombstone, it lacks the create revision and
+    /// version of the deleted key.
     pub entry: KeyEntry,
 }
 
 impl<'a> Hint<'a> {
-    /// `None` if no version of a key looks like this record, which comes from a peer.
+    /// Creates the hint for a record, which may come from a peer. Returns `None` if the record's revisions or
+    /// version are inconsistent.
     pub fn of(record: &Record<'a>) -> Option<Hint<'a>> {
         let fields = record.fields();
         let entry = KeyEntry {
@@ -35,7 +40,7 @@ impl<'a> Hint<'a> {
         entry.is_possible().then_some(Hint { key: fields.key, entry })
     }
 
-    /// Appends its bytes.
+    /// Appends the encoded hint to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let entry = self.entry.encode();
         out.extend_from_slice(&(self.key.len() as u32).to_le_bytes());
@@ -44,7 +49,8 @@ impl<'a> Hint<'a> {
         out.extend_from_slice(&entry);
     }
 
-    /// Takes one off the front of `bytes`; `None` if there is none.
+    /// Decodes the hint at the start of `bytes` and advances past it. Returns `None` if it is truncated or
+    /// malformed.
     pub fn take(bytes: &mut &'a [u8]) -> Option<Hint<'a>> {
         let (&[key_len @ .., entry_len], rest) = bytes.split_first_chunk::<5>()?;
         let (key, rest) = rest.split_at_checked(u32::from_le_bytes(key_len) as usize)?;
@@ -60,7 +66,7 @@ mod tests {
     use crate::mvcc::history::record::{self, Change, NewRecord};
     use crate::types::Seq;
 
-    /// A record of revision 9.
+    /// Encodes a record at revision 9.
     fn record(change: Change<'_>) -> Vec<u8> {
         let mut bytes = Vec::new();
         record::encode(
@@ -77,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_round_trip_and_a_part_of_one_is_none() {
+    fn hints_round_trip_and_truncated_hints_are_rejected() {
         for record in [put(5, 2), Change::Delete].map(record) {
             let (hint, mut bytes) = (Hint::of(&Record::trusted(&record)).unwrap(), Vec::new());
             hint.encode(&mut bytes);
@@ -87,9 +93,10 @@ mod tests {
         }
     }
 
-    /// The index asserts it, and a committed spool would have stopped every start.
+    /// The index asserts that entries are consistent, so such a hint in a committed spool would make every
+    /// startup panic.
     #[test]
-    fn a_version_that_cannot_be_has_no_hint() {
+    fn inconsistent_record_has_no_hint() {
         for record in [put(10, 1), put(-1, 1), put(5, -1)].map(record) {
             assert_eq!(Hint::of(&Record::trusted(&record)), None);
         }

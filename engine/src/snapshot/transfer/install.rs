@@ -1,7 +1,8 @@
-//! A committed spool becomes the store, when the member is opened.
+//! Installs a received Raft snapshot when the replica is opened.
 //!
-//! The new history is in files of its own already. Its index is built from the spool's hints and goes to free pages; that is
-//! durable before one meta page is written, and until then the old state is whole.
+//! The spool has already written the new history to its own files. Installation builds the index from the
+//! hints in the spool file and writes it to free pages. A meta page is written only after those pages are
+//! durable, and the old state remains intact until then.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,44 +14,36 @@ use crate::disk::{self, Disk, DiskError, FileName, Op};
 use crate::pager::{self, MapError};
 use crate::replica::maintenance::checkpoint_meta::Payload;
 
-/// Why it could not be installed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// An error installing a Raft snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A file.
-    Disk(DiskError),
-    /// The index.
+    /// A file operation failed.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// The index could not be opened or written.
+    #[error(transparent)]
     Index(MapError),
-    /// There is no room for it beside what the member had; to be tried again when there is.
+    /// The disk cannot hold the new index next to the old state. Retry once there is free space.
+    #[error("cannot install the Raft snapshot: the disk is full. Free disk space to continue")]
     NoRoom,
-    /// What the member had cannot be read.
+    /// The member's existing checkpoint could not be read.
+    #[error("{0}")]
     Store(String),
-    /// What it holds contradicts itself: [`discard`] it, and another member sends it again.
+    /// The snapshot is corrupt or inconsistent. Call [`discard`], and the leader will send it again.
+    #[error("the received Raft snapshot is corrupt: {0}")]
     Damaged(String),
 }
 
-impl From<DiskError> for Error {
-    fn from(error: DiskError) -> Error {
-        Error::Disk(error)
-    }
-}
-
-impl std::fmt::Display for Error {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Error::Disk(error) => error.fmt(f),
-            Error::Index(error) => error.fmt(f),
-            Error::Store(what) => f.write_str(what),
-            Error::NoRoom => f.write_str("the disk has no room for the state received from another member"),
-            Error::Damaged(what) => write!(f, "the state received from another member is damaged: {what}"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
-
-/// Installs what a transfer left, if it was committed and the index is not beyond it, and removes the file.
+/// Installs the snapshot in the spool file if it is committed and newer than the index, and then removes the
+/// spool file.
 ///
-/// Waits for the disk; call it before the index is opened. Returns the entry the state then holds, if one was installed.
+/// This function blocks on the disk and must be called before the index is opened. Returns the snapshot's
+/// applied index if it was installed.
+///
+/// # Errors
+///
+/// Returns an [`Error`] if the snapshot is corrupt or the index cannot be read or written. The spool file is
+/// kept in that case.
 pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>, Error> {
     let Some((_, len)) = disk.list()?.into_iter().find(|(file, _)| *file == FileName::Incoming) else {
         return Ok(None);
@@ -72,19 +65,29 @@ pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>
     Ok(installed)
 }
 
-/// Removes the spool; its history is strays then, unless it was installed. The log says that it never was, if it says anything of it.
+/// Removes the spool file.
+///
+/// Unless the snapshot was installed, its history files become unreferenced, and a marker for it in the WAL
+/// refers to a snapshot that was never installed.
+///
+/// # Errors
+///
+/// Returns [`Error::Disk`] if the file cannot be removed.
 pub fn discard(disk: &mut dyn Disk) -> Result<(), Error> {
     disk.run(Op::Remove { file: FileName::Incoming })?;
     Ok(())
 }
 
-/// The head of a spool whose last piece is its commit, and where the next piece is. Pieces are counted off from the
-/// beginning, because rows and hints hold what clients stored, and that may look like a commit.
+/// Returns the snapshot header and the offset of the chunk after it, if the spool file ends with a commit
+/// chunk.
+///
+/// Chunk boundaries are followed from the start of the file. Checking only the last bytes would be wrong,
+/// because rows and hints contain client data, which can look like a commit chunk.
 fn committed(disk: &mut dyn Disk, len: u64) -> Result<Option<(Box<Head>, u64)>, Error> {
     let (mut last, mut at) = (0, 0);
     while at + PREFIX as u64 <= len {
         let rest = Piece::len_of(&read_prefix(disk, at)?);
-        // No piece is empty: here a power cut left zeroes.
+        // No chunk has an empty body. These are zeroes left by a power failure.
         if rest == 0 {
             return Ok(None);
         }
@@ -97,13 +100,13 @@ fn committed(disk: &mut dyn Disk, len: u64) -> Result<Option<(Box<Head>, u64)>, 
     }
     match read_piece(disk, 0, len)? {
         (Piece::Head(head), behind) => Ok(Some((head, behind))),
-        _ => Err(Error::Damaged("it has no head".into())),
+        _ => Err(Error::Damaged("the spool file does not start with a header".into())),
     }
 }
 
-/// The piece at `at`, and where the next one is.
+/// Reads the chunk at offset `at`, and returns it with the offset of the next chunk.
 fn read_piece(disk: &mut dyn Disk, at: u64, len: u64) -> Result<(Piece, u64), Error> {
-    let damaged = || Error::Damaged(format!("the piece at {at} of {}", FileName::Incoming));
+    let damaged = || Error::Damaged(format!("invalid chunk at offset {at} of {}", FileName::Incoming));
     if at + PREFIX as u64 > len {
         return Err(damaged());
     }
@@ -117,10 +120,10 @@ fn read_piece(disk: &mut dyn Disk, at: u64, len: u64) -> Result<(Piece, u64), Er
 
 fn read_prefix(disk: &mut dyn Disk, at: u64) -> Result<[u8; PREFIX], DiskError> {
     let prefix = disk::read(disk, FileName::Incoming, at, PREFIX)?;
-    Ok(prefix[..].try_into().expect("a prefix was read"))
+    Ok(prefix[..].try_into().expect("a whole prefix was read"))
 }
 
-/// Makes the store of `head` and the `rest` of the spool.
+/// Builds the store from `header` and the chunks in the byte range `rest` of the spool file.
 fn build(disk: &mut dyn Disk, mut rest: Range<u64>, head: &Head, writer: pager::Writer) -> Result<(), Error> {
     let mut build = Build::begin(writer, head.floor);
     let chunks = loop {
@@ -128,7 +131,7 @@ fn build(disk: &mut dyn Disk, mut rest: Range<u64>, head: &Head, writer: pager::
         match piece {
             Piece::Hints(hints) => add_all(&mut build, &hints)?,
             Piece::Chunks(chunks) => break chunks,
-            _ => return Err(Error::Damaged("it does not say where its records are".into())),
+            _ => return Err(Error::Damaged("the list of history chunks is missing".into())),
         }
         rest.start = behind;
     };
@@ -140,7 +143,11 @@ fn build(disk: &mut dyn Disk, mut rest: Range<u64>, head: &Head, writer: pager::
     }
     let (last_seq, last_main) = build.last();
     if last_seq != head.last_seq || last_main > head.state.revision {
-        return Err(Error::Damaged(format!("it ends at {:?}, not at {:?}", build.last(), head.state)));
+        return Err(Error::Damaged(format!(
+            "its last record {:?} does not match its header {:?}",
+            build.last(),
+            head.state
+        )));
     }
     for (table, key, value) in &head.rows {
         build.row(*table, key, value);
@@ -150,7 +157,7 @@ fn build(disk: &mut dyn Disk, mut rest: Range<u64>, head: &Head, writer: pager::
 
 fn add_all(build: &mut Build, mut hints: &[u8]) -> Result<(), Error> {
     while !hints.is_empty() {
-        let damaged = || Error::Damaged(format!("the hint behind {:?}", build.last()));
+        let damaged = || Error::Damaged(format!("invalid hint after record {:?}", build.last()));
         build.add(Hint::take(&mut hints).ok_or_else(damaged)?)?;
     }
     Ok(())
@@ -179,7 +186,7 @@ mod tests {
         }))
     }
 
-    /// What is committed in a spool of these bytes.
+    /// Returns the header if a spool file with these contents is committed.
     fn committed_in(pieces: &[&[u8]]) -> Option<Box<Head>> {
         let mut disk = MemDisk::new();
         let spool = pieces.concat();
@@ -189,9 +196,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_piece_of_its_own_is_a_commit() {
+    fn commit_is_recognized_only_at_a_chunk_boundary() {
         let (head, commit) = (head().encode(), Piece::Commit.encode());
-        // A client can store these bytes, and a piece can end with them.
+        // A client can store the bytes of a commit chunk, so another chunk can end with them.
         let forged = Piece::Records { at: Seq(1), behind: Seq(9), bytes: commit.clone() }.encode();
         assert!(committed_in(&[&head, &forged, &commit]).is_some());
         for pieces in [

@@ -1,34 +1,35 @@
-//! A member's whole state, from one that leads to one that is too far behind for its log.
+//! Raft snapshots, which bring up to date a follower that is too far behind to catch up from the leader's
+//! log.
+//!
+//! This module defines the format ([`chunk`]) and the follower's side. The follower writes what it receives
+//! to disk through a [`spool`], keeping a [`hint`] for each record. When the replica is reopened, [`install`]
+//! feeds the hints to [`build`], which creates the new index. `replica::snapshot` sends and receives the
+//! messages.
 //!
 //! ```text
-//!   leader                                     follower
-//!   pins: revision, compaction, applied  ──►   spool: new files of history, the rest in `incoming`
-//!   small tables, then records in order        synced ─► raft hears of it ─► mark in the log, durable
-//!                                              ─► `commit` in the spool ─► the member is opened again,
-//!                                              and opening builds the index that names the new history
+//!   leader                                follower
+//!   pins the revision, the compaction
+//!   and the applied index
+//!   sends the metadata tables,       ──►  1. writes records to new history files, the rest to `incoming`
+//!   then the records in order             2. syncs the files and reports the snapshot to Raft
+//!                                         3. makes a snapshot marker in the WAL durable
+//!                                         4. appends `Commit` to `incoming`
+//!                                         5. reopens the replica, which builds the index for the new history
 //! ```
-//! Records go as they are stored, whole chunks at a time, and the follower packs them into chunks of its own as they
-//! arrive: each is written once, and none is read back. Writes go on meanwhile: what comes after the pin is in the
-//! leader's log.
+//! Records are sent in their stored form, in bulk. The follower packs them into its own history chunks as
+//! they arrive, so each record is written once and never read back. The leader keeps accepting writes; those
+//! after the pinned state reach the follower through the log.
 //!
-//! A piece names where it begins and where the next one does ([`Piece::at`], [`Piece::behind`]), so that one that was
-//! lost is sent again, and a connection that broke goes on where it was. Whatever happens before the meta page of the
-//! new index is durable leaves the old state whole; a spool without its commit is thrown away.
+//! Each [`SnapshotChunk`] carries the range of sequence numbers that it covers ([`SnapshotChunk::start`] and
+//! [`SnapshotChunk::end`]), so a lost chunk can be resent and a transfer resumes after a broken connection. A
+//! failure before the new index's meta page is durable leaves the old state intact, and a spool without a
+//! `Commit` is discarded.
 
-// Pieces as bytes.
-pub mod chunk;
-
-// Records without their values.
-pub mod hint;
-
-// Pieces into files.
-pub mod spool;
-
-// Hints, in order, into an index.
 pub mod build;
-
-// The files into a store.
+pub mod chunk;
+pub mod hint;
 pub mod install;
+pub mod spool;
 
 #[cfg(test)]
 mod tests;

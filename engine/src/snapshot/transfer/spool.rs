@@ -1,4 +1,7 @@
-//! A transfer on its way to the disk: records into the files where they will stay, the rest into the file `incoming`.
+//! Writes an incoming Raft snapshot to disk.
+//!
+//! Records go directly into new history files, where they remain after installation. Everything else goes
+//! into the spool file, `incoming`.
 
 use std::collections::VecDeque;
 
@@ -12,54 +15,61 @@ use crate::types::Seq;
 
 const FILE: FileName = FileName::Incoming;
 
-/// Hints are written when they are so many bytes.
+/// Buffered hints are written to the spool file when they reach this size in bytes.
 pub(super) const HINTS_BYTES: usize = 256 << 10;
 
-/// A transfer on its way here. Its operations are carried out one after the other.
+/// The state machine that stores one incoming Raft snapshot.
+///
+/// It does no I/O itself. The caller performs the operation returned by [`Spool::pending_op`] and then calls
+/// [`Spool::on_done`], one operation at a time.
 #[derive(Debug)]
 pub struct Spool {
-    /// What it brings, as raft was told at the other end.
+    /// The Raft snapshot message, which is passed to Raft once all data is durable.
     pub meta: raft::Message,
-    /// The sender's number of the transfer.
+    /// The sender's identifier of this transfer.
     pub number: u64,
-    /// Known once the head is here.
+    /// The snapshot header, once it has arrived.
     pub head: Option<Box<Head>>,
-    /// Where the next piece begins.
+    /// The position of the next expected chunk.
     next: Seq,
-    /// The sender knows that everything before this is here.
+    /// The last position that was acknowledged to the sender.
     told: Seq,
     history: Import,
-    /// Of the last records; in no write yet.
+    /// Hints that have not been queued for writing yet.
     hints: Vec<u8>,
-    /// A record made no sense, and none behind it is kept: whoever installs this finds it short, and says so.
+    /// Whether an invalid record arrived. All later records are dropped, so installation will find the
+    /// snapshot incomplete and report it as corrupt.
     is_damaged: bool,
-    /// Of `incoming`, when all steps are done.
+    /// The length in bytes of the spool file once all queued actions are done.
     len: u64,
     steps: VecDeque<Step>,
     stage: Stage,
 }
 
+/// An entry in the spool's queue. Each one waits for the disk operations before it.
 #[derive(Debug)]
 enum Step {
     Disk(Op),
-    /// The sender may send more: memory holds no more than a write of what came before this.
+    /// Acknowledges the chunks before this position, which lets the sender continue. Of the data received so
+    /// far, at most one write's worth is still in memory.
     Tell(Seq),
     Reach(Stage),
 }
 
-/// How far a transfer is.
+/// The progress of an incoming snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Pieces are missing.
+    /// Chunks are still missing or not yet durable.
     Gathering,
-    /// All are in the files and durable.
+    /// All chunks have been written and are durable.
     Whole,
-    /// The commit is durable too: the member is to be opened again.
+    /// The commit chunk is durable too. The replica must be reopened to install the snapshot.
     Committed,
 }
 
 impl Spool {
-    /// Begins. No file of an earlier one may be left when the first operation is carried out.
+    /// Starts receiving a snapshot. The files of any earlier spool must be deleted before the first operation
+    /// runs.
     pub fn new(meta: raft::Message, number: u64, history: Import) -> Spool {
         Spool {
             meta,
@@ -76,31 +86,33 @@ impl Spool {
         }
     }
 
-    /// How far it is.
+    /// Returns the progress of the snapshot.
     pub fn stage(&self) -> Stage {
         self.stage
     }
 
-    /// Where the next piece begins.
+    /// Returns the position of the next expected chunk.
     pub fn next(&self) -> Seq {
         self.next
     }
 
-    /// The files that it has made, or was about to.
+    /// Returns the files that the spool has created or is about to create.
     pub fn files(&self) -> impl Iterator<Item = FileName> {
         self.history.files().chain([FILE])
     }
 
-    /// Takes a piece if it is the next one. Returns where the next one begins, if that needs no write first. That all is here,
-    /// whoever owns this tells when it may.
+    /// Accepts `chunk` if it is the next expected one, and ignores it otherwise.
+    ///
+    /// Returns the position to acknowledge to the sender, if that does not have to wait for a write. The
+    /// spool does not acknowledge the last chunk; the caller decides when to report completion.
     pub fn take(&mut self, piece: &Piece) -> Option<Seq> {
         if self.is_complete() {
-            // A sender that hears nothing while all of it becomes durable would give up.
+            // Repeat the last acknowledgement so that the sender does not time out during the final sync.
             return Some(self.told);
         }
         let again = seeded::is(Bug::TakePieceTwice) && piece.at() < self.next;
         if piece.at() != self.next && !again {
-            // One that is on its way to the disk is answered when it is there.
+            // If writes are pending, the acknowledgement is sent when they complete.
             return self.steps.is_empty().then_some(self.next);
         }
         match piece {
@@ -126,28 +138,34 @@ impl Spool {
         self.advance()
     }
 
-    /// The log is durable up to the end of the transfer.
+    /// Queues the commit chunk. Call it once the WAL is durable up to the snapshot marker. It does nothing
+    /// unless the stage is [`Stage::Received`] and no operation is pending.
     pub fn commit(&mut self) {
         if self.stage == Stage::Whole && self.steps.is_empty() {
             self.write_durably(&Piece::Commit, Stage::Committed);
         }
     }
 
-    /// The operation that is due, until [`Spool::on_done`].
+    /// Returns the disk operation to perform. It stays the same until [`Spool::on_done`] is called.
     pub fn op(&self) -> Option<&Op> {
         match self.steps.front()? {
             Step::Disk(op) => Some(op),
-            step => unreachable!("{step:?} waits for nothing"),
+            step => unreachable!("{step:?} should have been processed already"),
         }
     }
 
-    /// It has succeeded. Returns where the next piece begins, if the sender should hear of it.
+    /// Reports that the pending operation succeeded. Returns the position to acknowledge, if it has advanced.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no operation is pending.
     pub fn on_done(&mut self) -> Option<Seq> {
-        self.steps.pop_front().expect("an operation was under way");
+        self.steps.pop_front().expect("no disk operation was pending");
         self.advance()
     }
 
-    /// Goes on to the next operation.
+    /// Processes queued actions up to the next disk operation. Returns the position to acknowledge, if it has
+    /// advanced.
     fn advance(&mut self) -> Option<Seq> {
         let before = self.told;
         loop {
@@ -160,7 +178,7 @@ impl Spool {
         }
     }
 
-    /// False if the record makes no sense here.
+    /// Adds a record to the history and buffers its hint. Returns false if it is invalid or out of order.
     fn add(&mut self, record: &Record<'_>) -> bool {
         match Hint::of(record) {
             Some(hint) if self.history.add(record) => hint.encode(&mut self.hints),

@@ -1,4 +1,4 @@
-//! From pieces to an installed state, on a disk in memory.
+//! Tests that receive and install Raft snapshots on an in-memory disk.
 
 use bytes::Bytes;
 use raft::{LogIndex, MemberId, SnapshotMeta, Term};
@@ -19,12 +19,12 @@ use crate::wal::EntryId;
 
 const RECORDS: u64 = 1000;
 const VALUE: [u8; 16_000] = [b'v'; 16_000];
-/// So long that hints take more than one piece.
+/// Keys are long enough that the hints need more than one chunk.
 const KEY_LEN: usize = HINTS_BYTES / RECORDS as usize;
 const APPLIED: EntryId = EntryId { index: 2000, term: 3 };
 const LIMITS: Limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
 
-/// The piece at `at`, which holds record `seq`.
+/// Returns a chunk at position `at` that contains the record `seq`.
 fn piece(at: u64, seq: u64) -> Piece {
     let (mut bytes, main) = (Vec::new(), Revision(seq as i64 + 1));
     let change = Change::Put { value: &VALUE, created: main, version: 1, lease: LeaseId::NONE };
@@ -38,7 +38,7 @@ fn piece(at: u64, seq: u64) -> Piece {
     Piece::Records { at: Seq(at), behind: Seq(at + 1), bytes: bytes.into() }
 }
 
-/// A committed transfer, with the record in each piece that `seq` chooses.
+/// Receives and commits a snapshot. `seq` maps the position of each chunk to the record that it contains.
 fn receive(seq: impl Fn(u64) -> u64) -> (Spool, MemDisk) {
     let (floor, members) = (Revision::NEVER_COMPACTED, Members::default());
     let (index, term) = (LogIndex(APPLIED.index), Term(APPLIED.term));
@@ -63,11 +63,11 @@ fn receive(seq: impl Fn(u64) -> u64) -> (Spool, MemDisk) {
 }
 
 #[test]
-fn a_state_is_written_once_and_needs_no_room_for_a_second_copy() {
+fn installation_needs_no_space_for_a_second_copy() {
     let (spool, mut disk) = receive(|at| at);
     assert!(
         spool.files().eq(disk.list().unwrap().into_iter().map(|(file, _)| file)),
-        "all go if it is given up"
+        "the spool must list every file that it created"
     );
     disk.set_capacity(Some(RECORDS * VALUE.len() as u64 * 11 / 10));
     assert_eq!(install(&mut disk, LIMITS), Ok(Some(APPLIED.index)));
@@ -75,7 +75,7 @@ fn a_state_is_written_once_and_needs_no_room_for_a_second_copy() {
 }
 
 #[test]
-fn a_state_whose_index_has_no_room_is_installed_when_there_is_some() {
+fn installation_on_a_full_disk_succeeds_once_space_is_freed() {
     let (_, mut disk) = receive(|at| at);
     let used: u64 = disk.list().unwrap().iter().map(|(_, len)| len).sum();
     disk.set_capacity(Some(used + (12 << 10)));
@@ -91,7 +91,7 @@ fn rot(disk: &mut MemDisk, file: FileName) {
 }
 
 #[test]
-fn records_that_are_out_of_order_or_gone_and_rotten_hints_are_not_installed() {
+fn misordered_records_missing_files_and_corrupt_hints_are_not_installed() {
     let (spool, mut rotten) = receive(|at| at);
     let mut gone = rotten.clone();
     rot(&mut rotten, FileName::Incoming);
@@ -103,7 +103,7 @@ fn records_that_are_out_of_order_or_gone_and_rotten_hints_are_not_installed() {
 }
 
 #[test]
-fn a_value_that_rots_before_it_is_installed_is_found_by_who_reads_it() {
+fn value_corrupted_before_installation_is_detected_when_read() {
     let (spool, mut disk) = receive(|at| at);
     rot(&mut disk, spool.files().next().unwrap());
     let mut rest = Bytes::copy_from_slice(disk.content(FileName::Incoming).unwrap());
@@ -112,7 +112,7 @@ fn a_value_that_rots_before_it_is_installed_is_found_by_who_reads_it() {
     let [Piece::Head(_), Piece::Hints(_), Piece::Hints(_), Piece::Chunks(chunks), Piece::Commit] =
         &pieces[..]
     else {
-        panic!("{} pieces", pieces.len());
+        panic!("unexpected spool contents: {} chunks", pieces.len());
     };
     assert_eq!(install(&mut disk, LIMITS), Ok(Some(APPLIED.index)));
     let mark = Payload::found(&pager::open(&mut disk, None, LIMITS).unwrap()).unwrap().unwrap().mark;

@@ -1,9 +1,9 @@
-//! Single cases, each with a small history of its own.
+//! Tests of individual watch scenarios, each with its own small history.
 
 use super::*;
 use crate::mvcc::reclaim::Spend;
 
-/// Compacts, and gives back all that is dead then.
+/// Compacts at `watermark` and runs reclaim until it has nothing left to do.
 fn compact(world: &mut World, floor: Revision) {
     world.run(&Write::Compact(Compact { revision: floor.0, physical: false })).unwrap();
     world.publish();
@@ -18,12 +18,12 @@ fn compact(world: &mut World, floor: Revision) {
     world.publish();
 }
 
-#[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
+#[allow(clippy::disallowed_methods, reason = "only a reference point; results do not depend on real time")]
 fn origin() -> Instant {
     Instant::now()
 }
 
-/// A stream with one watcher.
+/// Creates a stream with one watcher.
 fn watching(world: &World, keys: KeyRange<'_>, start: i64, options: Options) -> (Watchers, StreamId) {
     let mut watchers = Watchers::new(config(1000, 1000));
     let now = origin();
@@ -33,18 +33,18 @@ fn watching(world: &World, keys: KeyRange<'_>, start: i64, options: Options) -> 
     (watchers, id)
 }
 
-/// The next events of a stream.
+/// Polls a stream until it returns events.
 fn next_batch(watchers: &mut Watchers, id: StreamId, world: &World) -> Batch {
     loop {
         match watchers.poll(id, &world.store.view(), &mut Budget(u32::MAX)).unwrap() {
             Poll::Message(Message::Events(batch)) => return batch,
-            Poll::Idle => panic!("events are there"),
+            Poll::Idle => panic!("the stream has no events"),
             _ => {}
         }
     }
 }
 
-/// All that a stream is told now.
+/// Polls a stream until it is idle, and returns all responses.
 fn told(watchers: &mut Watchers, id: StreamId, world: &World) -> Vec<Message> {
     let mut told = Vec::new();
     loop {
@@ -56,7 +56,7 @@ fn told(watchers: &mut Watchers, id: StreamId, world: &World) -> Vec<Message> {
     }
 }
 
-/// What a stream is told in a turn that may pass so many records of the past.
+/// Returns the responses of one event-loop iteration with a catch-up budget of `records`.
 fn turn(watchers: &mut Watchers, id: StreamId, world: &World, records: u32) -> Vec<Message> {
     let (mut told, mut budget) = (Vec::new(), Budget(records));
     while let Poll::Message(message) = watchers.poll(id, &world.store.view(), &mut budget).unwrap() {
@@ -65,7 +65,7 @@ fn turn(watchers: &mut Watchers, id: StreamId, world: &World, records: u32) -> V
     told
 }
 
-/// The revisions that a watcher of one key is told of, from `start` on.
+/// Returns the revision of each event that a new watcher of `key` receives from revision `start` on.
 fn told_of_key(world: &World, key: &[u8], start: i64) -> Vec<i64> {
     let (mut watchers, id) = watching(world, KeyRange::new(key, b""), start, Options::default());
     let mut told = Vec::new();
@@ -85,8 +85,11 @@ fn told_of_key(world: &World, key: &[u8], start: i64) -> Vec<i64> {
     }
 }
 
-/// A key that is put `before` times, then by a transaction that `begins` somehow and deletes it again, then 20 times; compacted at
-/// the transaction, and what that put is dead.
+/// Builds a store that is compacted at a revision that both puts and deletes the key `k`, which makes that
+/// put obsolete.
+///
+/// The key is put `before` times first. Then one transaction runs `leading_ops`, puts the key and deletes it.
+/// Then the key is put 20 more times.
 fn compacted_at_a_deletion(before: i64, begins: &[Op<'static>]) -> World {
     let put = |value: &'static [u8]| Put { key: b"k", value, ..Put::default() };
     let mut world = World::with_chunks(1, 20, usize::MAX, 1 << 20, 4096);
@@ -105,8 +108,9 @@ fn compacted_at_a_deletion(before: i64, begins: &[Op<'static>]) -> World {
 }
 
 #[test]
-fn a_jump_to_what_was_reclaimed_passes_nothing_over() {
-    // What the transaction put may be where a jump leads. The simulator found it: cluster 206.
+fn jump_pointer_to_a_reclaimed_record_skips_no_events() {
+    // A jump pointer may lead to the transaction's reclaimed put. The simulator found this with cluster seed
+    // 206.
     let mut reclaimed = 0;
     for before in 0..12 {
         let (world, floor) = (compacted_at_a_deletion(before, &[]), 2 + before);
@@ -116,12 +120,13 @@ fn a_jump_to_what_was_reclaimed_passes_nothing_over() {
         told.dedup();
         assert_eq!(told, right, "{before} puts before");
     }
-    assert!(reclaimed > 0, "what the compaction's revision put is never reclaimed");
+    assert!(reclaimed > 0, "the put at the compaction revision was not reclaimed in any run");
 }
 
-/// Found by review: the stream ended, and so did the next one from there, until there was another compaction.
+/// If this counted as a gap, the stream would be closed, and so would every retry from that revision until
+/// the next compaction.
 #[test]
-fn what_a_compacted_revision_replaced_itself_is_no_gap() {
+fn record_replaced_within_the_compaction_revision_is_not_a_gap() {
     for before in 0..12 {
         let first = Op::Put(Put { key: b"a", ..Put::default() });
         let (world, floor) = (compacted_at_a_deletion(before, &[first]), 2 + before);
@@ -132,7 +137,7 @@ fn what_a_compacted_revision_replaced_itself_is_no_gap() {
                 Next::Event(event) => told.push(event.record.main().0),
                 Next::More => {}
                 Next::End => break,
-                Next::Lost => panic!("{before} puts before: lost behind {told:?}"),
+                Next::Lost => panic!("{before} puts before: events were lost after {told:?}"),
             }
         }
         told.dedup();
@@ -141,8 +146,9 @@ fn what_a_compacted_revision_replaced_itself_is_no_gap() {
 }
 
 #[test]
-fn a_batch_whose_records_were_reclaimed_is_lost_and_none_of_its_events_passed_over() {
-    // A client that took a batch and stalls for longer than the history waits. The simulator found it: cluster 12.
+fn batch_with_reclaimed_records_reports_loss_instead_of_skipping_events() {
+    // The client stalls during a response for longer than the lag limit. The simulator found this with
+    // cluster seed 12.
     for keys in [KeyRange::new(b"a", b"z"), KeyRange::new(b"k", b"")] {
         let mut world = World::with_chunks(1, 20, usize::MAX, 1 << 20, 4096);
         let value = [b'v'; 200];
@@ -157,7 +163,7 @@ fn a_batch_whose_records_were_reclaimed_is_lost_and_none_of_its_events_passed_ov
                 match events.next(&world.store.view(), &mut Budget(u32::MAX)).unwrap() {
                     Next::Event(event) => {
                         told += 1;
-                        assert_eq!(event.record.main(), Revision(1 + told), "one after the other");
+                        assert_eq!(event.record.main(), Revision(1 + told), "revisions are consecutive");
                     }
                     Next::More => {}
                     Next::End => break Ok(told),
@@ -167,16 +173,17 @@ fn a_batch_whose_records_were_reclaimed_is_lost_and_none_of_its_events_passed_ov
         };
         assert_eq!(told(&world), Ok(100));
         compact(&mut world, Revision(101));
-        assert!(told(&world).is_err(), "records of the batch are gone");
+        assert!(told(&world).is_err(), "the batch's records were reclaimed");
     }
 }
 
 #[test]
-fn an_event_whose_previous_value_was_reclaimed_is_lost_and_not_told_without_it() {
-    // A long response is counted first and read again when it is sent: it must not be shorter by then.
+fn event_with_reclaimed_previous_value_reports_loss_instead_of_omitting_it() {
+    // A large response is measured first and read again when it is sent, so it must not become shorter in
+    // between.
     let mut world = World::with_chunks(1, 20, usize::MAX, 1 << 20, 4096);
     let value = [b'v'; 200];
-    // The value before is in another chunk than the change, and nothing there is alive.
+    // Put the previous value in a different chunk than the event, and make that whole chunk obsolete.
     for (key, count) in [(b"k", 20), (b"z", 40), (b"k", 1), (b"z", 40)] {
         for _ in 0..count {
             world.run(&Write::Put(Put { key, value: &value, ..Put::default() })).unwrap();
@@ -192,7 +199,7 @@ fn an_event_whose_previous_value_was_reclaimed_is_lost_and_not_told_without_it()
 }
 
 #[test]
-fn another_core_asks_for_the_past_of_a_range_by_the_chunk() {
+fn frontend_thread_loads_the_history_of_a_range_by_whole_chunks() {
     let mut world = World::new(1, 1 << 20, 0, 0);
     let value = [b'v'; 5000];
     for _ in 0..400 {
@@ -207,7 +214,7 @@ fn another_core_asks_for_the_past_of_a_range_by_the_chunk() {
         let read = match &mut batch {
             None => watchers.poll(id, &view, &mut budget).map(|poll| match poll {
                 Poll::Message(Message::Events(found)) => batch = Some(found.events),
-                Poll::Idle => panic!("events are there"),
+                Poll::Idle => panic!("the stream has no events"),
                 _ => {}
             }),
             Some(events) => events.next(&view, &mut budget).map(|next| {
@@ -221,12 +228,12 @@ fn another_core_asks_for_the_past_of_a_range_by_the_chunk() {
             asked += 1;
         }
     }
-    // Two megabytes in chunks of a quarter of one.
-    assert!((1..=8).contains(&asked), "{asked} questions");
+    // The history is 2 MB, which is eight chunks of 256 KiB.
+    assert!((1..=8).contains(&asked), "{asked} cache misses");
 }
 
 #[test]
-fn whoever_asks_for_progress_before_all_is_matched_hears_it_after_the_events() {
+fn progress_response_waits_for_unmatched_events() {
     let mut world = World::calm();
     let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"z"), 0, Options::default());
     world.run(&Write::Put(Put { key: b"k", ..Put::default() })).unwrap();
@@ -242,7 +249,7 @@ fn whoever_asks_for_progress_before_all_is_matched_hears_it_after_the_events() {
 }
 
 #[test]
-fn whoever_asks_for_progress_again_hears_of_the_newer_revision() {
+fn repeated_progress_request_reports_the_newer_revision() {
     let mut world = World::calm();
     let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"z"), 0, Options::default());
     for key in [b"k", b"q"] {
@@ -255,7 +262,7 @@ fn whoever_asks_for_progress_again_hears_of_the_newer_revision() {
 }
 
 #[test]
-fn a_client_that_does_not_read_has_news_of_progress_once() {
+fn periodic_progress_notifications_do_not_pile_up_for_a_stalled_client() {
     let mut world = World::calm();
     world.run(&Write::Put(Put { key: b"k", ..Put::default() })).unwrap();
     let options = Options { progress_notify: true, ..Options::default() };
@@ -269,11 +276,11 @@ fn a_client_that_does_not_read_has_news_of_progress_once() {
     }
     assert_eq!(told(&mut watchers, id, &world).len(), 2, "one for each watcher");
     watchers.handle_timeout(start + Duration::from_secs(400));
-    assert_eq!(told(&mut watchers, id, &world).len(), 2, "who reads has more");
+    assert_eq!(told(&mut watchers, id, &world).len(), 2, "notifications resume once the client reads");
 }
 
 #[test]
-fn who_is_far_back_holds_up_nobody_else_of_its_stream() {
+fn lagging_watcher_does_not_delay_other_watchers_on_its_stream() {
     let mut world = World::calm();
     let put = |world: &mut World, key: &[u8], count: u32| {
         for _ in 0..count {
@@ -282,7 +289,7 @@ fn who_is_far_back_holds_up_nobody_else_of_its_stream() {
     };
     put(&mut world, b"z", 100);
     put(&mut world, b"k", 1);
-    // A hundred records to pass, and no event among them.
+    // This watcher must examine a hundred records, none of which it covers.
     let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"b"), 2, Options::default());
     for start in [2, 0] {
         let create = Create { keys: KeyRange::new(b"k", b""), start, id: 0, options: Options::default() };
@@ -296,11 +303,11 @@ fn who_is_far_back_holds_up_nobody_else_of_its_stream() {
     watchers.on_published(origin(), &world.store.view(), &mut Budget(u32::MAX)).unwrap();
     let live = turn(&mut watchers, id, &world, 10);
     assert_eq!(live.len(), 12, "two watchers, six changes: {live:?}");
-    assert_eq!(watchers.counts().behind, 1, "it is on its way still");
+    assert_eq!(watchers.counts().behind, 1, "the lagging watcher is still unsynced");
 }
 
 #[test]
-fn a_change_that_many_watch_takes_more_of_a_turn() {
+fn matching_a_record_with_many_watchers_uses_more_budget() {
     let mut world = World::calm();
     let keys = KeyRange::new(b"a", b"z");
     let (mut watchers, id) = watching(&world, keys, 0, Options::default());
@@ -312,13 +319,13 @@ fn a_change_that_many_watch_takes_more_of_a_turn() {
         world.run(&Write::Put(Put { key: b"k", ..Put::default() })).unwrap();
     }
     assert_eq!(watchers.on_published(origin(), &world.store.view(), &mut Budget(22)), Ok(true));
-    assert_eq!(watchers.matched, Seq(2), "each costs eleven");
+    assert_eq!(watchers.matched, Seq(2), "each record costs eleven units");
     assert_eq!(watchers.on_published(origin(), &world.store.view(), &mut Budget(u32::MAX)), Ok(false));
 }
 
-/// Found by review: the limit in bytes did not hold where nobody else watched.
+/// The byte limit must apply even when there is no synced watcher to match records against.
 #[test]
-fn one_slow_watcher_alone_holds_back_no_more_than_its_bytes() {
+fn lag_byte_limit_applies_when_the_only_watcher_is_unsynced() {
     let mut world = World::calm();
     let lag = Limits { time_max: Duration::from_secs(3600), bytes_max: 10_000 };
     let (mut watchers, now) = (Watchers::new(Config { lag, ..config(1, 10) }), origin());
@@ -330,11 +337,11 @@ fn one_slow_watcher_alone_holds_back_no_more_than_its_bytes() {
         watchers.on_published(now, &world.store.view(), &mut Budget(u32::MAX)).unwrap();
     }
     let oldest = watchers.oldest(now + Duration::from_secs(1));
-    assert!(oldest > Some(Revision(500)), "{oldest:?} is kept for it");
+    assert!(oldest > Some(Revision(500)), "reclaim is held back at {oldest:?}");
 }
 
 #[test]
-fn watchers_that_are_behind_together_search_once() {
+fn identical_unsynced_watchers_share_one_search() {
     let mut world = World::new(1, 20, usize::MAX, 1 << 20);
     for key in 0..100_u8 {
         world.run(&Write::Put(Put { key: &[b'k', key], ..Put::default() })).unwrap();
@@ -345,7 +352,7 @@ fn watchers_that_are_behind_together_search_once() {
     let mut create =
         |keys, options| watchers.create(id, &Create { keys, start: 2, id: 0, options }, &world.store.view());
     (1..50).for_each(|_| create(keys, options));
-    // These two must look for themselves, and find nothing.
+    // These two differ in filter or keys, so they must run their own searches, which find nothing.
     create(keys, Options { filter: Filter { no_put: true, no_delete: false }, ..options });
     create(KeyRange::new(b"l", b"m"), options);
     let batches = turn(&mut watchers, id, &world, 600).into_iter().filter_map(|message| match message {

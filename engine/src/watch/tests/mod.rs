@@ -1,7 +1,8 @@
-//! The watchers against a model that keeps every change: random writes, compactions, creations, cancellations, requests for
-//! progress, clients that stop reading, slices, and records that are not in memory.
+//! Tests the watchers against a model that keeps every change.
+//!
+//! A run mixes random writes, compactions, creations, cancellations and progress requests, with clients that
+//! stop reading, small budgets and cache misses. `cases` has tests of individual scenarios.
 
-// Single cases.
 mod cases;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,14 +14,14 @@ use super::*;
 use crate::apply::tests::world::World;
 use crate::request::{Compact, DeleteRange, Op, Put, Txn, Write};
 
-/// One change.
+/// One change to a key in the model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Change {
     main: i64,
     key: Vec<u8>,
-    /// `None` for a deletion.
+    /// The new value, or `None` for a deletion.
     value: Option<Vec<u8>>,
-    /// The value before its revision.
+    /// The key's value before this revision.
     before: Option<Vec<u8>>,
 }
 
@@ -30,17 +31,17 @@ struct Seen {
     keys: (Vec<u8>, Vec<u8>),
     start: i64,
     options: Options,
-    /// Changes told so far, as a position in the log.
+    /// The position in the model's log after the last event received.
     at: usize,
-    /// It was created below the compaction and will be cancelled.
+    /// Whether the start revision was already compacted, so that the watcher will be canceled.
     doomed: bool,
 }
 
-/// A client of one stream.
+/// The client of one stream.
 struct Client {
     id: StreamId,
     reads: bool,
-    /// Watchers in the order of their creation.
+    /// Watchers whose create response has not been received yet, in request order.
     asked: VecDeque<Seen>,
     watchers: BTreeMap<i64, Seen>,
     cancelled: Vec<i64>,
@@ -61,7 +62,10 @@ struct Model {
 impl Model {
     fn new(seed: u64, config: Config) -> Model {
         let mut watchers = Watchers::new(config);
-        #[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "only a reference point; results do not depend on real time"
+        )]
         let now = Instant::now();
         let clients = (0..3)
             .map(|n| Client {
@@ -126,7 +130,7 @@ impl Model {
         }
     }
 
-    /// Repeats what finds something cold.
+    /// Retries `work`, loading the data that it misses, until it succeeds.
     fn warmly<T>(
         &mut self,
         mut work: impl FnMut(
@@ -185,7 +189,8 @@ impl Model {
         self.clients[client].cancelled.push(id);
     }
 
-    /// Reads a few messages; true if there were any.
+    /// Polls a client's stream up to `max` times and checks the responses. Returns `false` if it was idle at
+    /// the first poll.
     fn read(&mut self, client: usize, max: usize) -> bool {
         let id = self.clients[client].id;
         for n in 0..max {
@@ -202,17 +207,18 @@ impl Model {
     fn check(&mut self, client: usize, message: Message) {
         match message {
             Message::Created { id, revision } => {
-                let seen = self.clients[client].asked.pop_front().expect("asked for");
+                let seen = self.clients[client].asked.pop_front().expect("a create request is pending");
                 assert!(revision.0 >= 1);
                 self.clients[client].watchers.insert(id, seen);
             }
             Message::Canceled { id, .. } => {
-                // It may have been cancelled by a compaction that its client had not heard of.
+                // The watcher may be gone already, if a compaction canceled it before the client's request
+                // arrived.
                 self.clients[client].watchers.remove(&id);
                 assert!(self.clients[client].cancelled.contains(&id));
             }
             Message::Compacted { id, compacted } => {
-                let seen = self.clients[client].watchers.remove(&id).expect("there");
+                let seen = self.clients[client].watchers.remove(&id).expect("the compacted watcher exists");
                 let told = self.log[..seen.at].last().map_or(0, |change| change.main);
                 let next = seen.start.max(told + 1);
                 assert!(seen.doomed || next < compacted.0, "{seen:?} at {compacted}");
@@ -237,7 +243,8 @@ impl Model {
     }
 
     fn check_events(&mut self, client: usize, mut batch: Batch) {
-        let mut seen = self.clients[client].watchers.remove(&batch.id).expect("created before events");
+        let mut seen =
+            self.clients[client].watchers.remove(&batch.id).expect("the create response precedes events");
         let compacted = batch.events.compacted.0;
         let mut last = 0;
         loop {
@@ -255,7 +262,7 @@ impl Model {
                     ))),
                     Next::More => Some(None),
                     Next::End => None,
-                    Next::Lost => panic!("lost"),
+                    Next::Lost => panic!("events were lost"),
                 })
             });
             batch.events = events;
@@ -304,7 +311,7 @@ impl Model {
         self.check_pin();
     }
 
-    /// Nothing that a watcher still needs may be reclaimed.
+    /// Checks that `Watchers::oldest` protects every event that a watcher within the lag limits still needs.
     fn check_pin(&mut self) {
         let needed = self.clients.iter().flat_map(|client| {
             let lives =
@@ -316,8 +323,8 @@ impl Model {
         });
         let bound = self.watchers.lag.bound().revision.0;
         if let Some(needed) = needed.filter(|&main| main > bound).min() {
-            let pin = self.watchers.oldest(self.now).expect("somebody waits");
-            assert!(pin.0 < needed, "{needed} is needed, and all before {pin} may go");
+            let pin = self.watchers.oldest(self.now).expect("a watcher has pending events");
+            assert!(pin.0 < needed, "revision {needed} is needed, but reclaim may advance to {pin}");
         }
     }
 
@@ -370,22 +377,22 @@ fn config(queue_max: usize, batch_revisions_max: u32) -> Config {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
     #[test]
-    fn every_watcher_is_told_exactly_its_events(seed: u64, queue_max in 1..20usize, batch in 1..5u32) {
+    fn every_watcher_receives_exactly_its_events(seed: u64, queue_max in 1..20usize, batch in 1..5u32) {
         run(seed, 1500, config(queue_max, batch));
     }
 }
 
 #[test]
-fn a_watcher_that_begins_behind_what_is_matched_is_not_told_of_what_is_before_it() {
+fn watcher_that_starts_after_the_matched_revision_receives_no_earlier_events() {
     run(17212255334279664872, 1500, config(4, 1));
 }
 
 #[test]
-fn no_progress_is_told_of_a_watcher_behind_the_compaction_that_ended_it() {
+fn no_progress_notification_follows_a_compaction_response() {
     run(12770906400098778630, 1500, config(4, 1));
 }
 
 #[test]
-fn enough_is_told_that_the_model_means_something() {
+fn model_run_delivers_a_meaningful_number_of_events() {
     assert!(run(1, 4000, config(5, 3)) > 1000);
 }

@@ -1,4 +1,7 @@
-//! The tree against a `BTreeMap`.
+//! Tests the tree against a `BTreeMap` model.
+//!
+//! `pages` provides page memory that enforces the pager's rules, `corrupt_pages` feeds the tree invalid
+//! pages, and `tables` tests the typed `Index` interface.
 
 use std::collections::BTreeMap;
 
@@ -11,20 +14,15 @@ use super::read::{count, get};
 use super::write::{Before, put, remove};
 use super::{Error, Root};
 
-/// Pages in a vector.
+mod corrupt_pages;
 pub(crate) mod pages;
-
-/// Pages that are any bytes.
-mod hostile;
-
-/// The typed face of the tree.
-mod facade;
+mod tables;
 
 use pages::{Random, TestPages};
 
 type Model = BTreeMap<Vec<u8>, (Vec<u8>, bool)>;
 
-/// A tree, what it should hold, and an older version of both.
+/// A tree and its model, together with an older version of both that must stay readable.
 struct World {
     pages: TestPages,
     root: Root,
@@ -60,7 +58,7 @@ impl World {
         assert_eq!(before, before_of(self.model.remove(key)));
     }
 
-    /// Ends the batch; the version so far becomes the snapshot if there was none.
+    /// Ends the batch. The published version becomes the snapshot unless there already is one.
     fn publish(&mut self) {
         self.pages.publish();
         if self.snapshot.is_none() {
@@ -87,11 +85,11 @@ impl World {
         assert_eq!(root.live, model.values().filter(|(_, live)| *live).count() as u64);
         self.pages.bring_in_all();
         let report = check(&self.pages, &root, |_, _| {}).unwrap();
-        assert_eq!(report.pages(), self.pages.in_use(), "pages were lost");
+        assert_eq!(report.pages(), self.pages.in_use(), "the tree leaked pages");
         report
     }
 
-    /// A get, a count and a scan between two keys.
+    /// Checks a get of `a`, and a count and scans of `a..b`, against the model.
     fn probe(&mut self, a: &[u8], b: &[u8]) {
         let root = self.root;
         let found = loop {
@@ -128,7 +126,7 @@ fn before_of(old: Option<(Vec<u8>, bool)>) -> Before {
     }
 }
 
-/// Everything a cursor yields, in spite of misses; checks the order on the way.
+/// Collects all entries of a range, loading pages after misses, and checks that the keys ascend.
 fn scan(pages: &mut TestPages, root: &Root, from: From<'_>, end: Option<&[u8]>) -> Model {
     let mut all = Model::new();
     let (mut key, mut behind) = match from {
@@ -157,7 +155,8 @@ fn scan(pages: &mut TestPages, root: &Root, from: From<'_>, end: Option<&[u8]>) 
     }
 }
 
-/// Keys of many shapes: short ones with zeroes, families with long common prefixes, and some longer than a page.
+/// Generates keys of many shapes: short keys with zero bytes, groups with long common prefixes, and keys
+/// longer than a page.
 fn key_of(number: usize) -> Vec<u8> {
     let (shape, n) = (number % 8, number / 8);
     match shape {
@@ -176,7 +175,7 @@ fn value_of(number: usize) -> Vec<u8> {
     vec![number as u8; len]
 }
 
-/// Random operations on about `keys` keys with batches of about `batch`.
+/// Runs `ops` random operations on up to `keys` keys, publishing after `batch` operations on average.
 fn run(seed: u64, ops: usize, keys: usize, batch: usize, puts_of_10: usize) {
     let mut world = World::new(seed);
     for _ in 0..ops {
@@ -221,7 +220,7 @@ fn random_operations_agree_with_a_map() {
 }
 
 #[test]
-fn loads_in_any_order_fill_their_pages() {
+fn leaf_fill_factor_matches_the_insertion_order() {
     let count = if cfg!(miri) { 100 } else { 20_000u32 };
     let check = |name, order: &mut dyn Iterator<Item = u32>, fill: std::ops::Range<f64>| {
         let mut world = World::new(7);
@@ -245,7 +244,7 @@ fn loads_in_any_order_fill_their_pages() {
 }
 
 #[test]
-fn a_bulk_load_is_the_same_tree() {
+fn bulk_loaded_tree_matches_the_model_and_can_be_modified() {
     for keys in [0, 1, 2, 30, if cfg!(miri) { 60 } else { 8000 }] {
         let mut world = World::new(0);
         let entry = |n: usize| (key_of(n), (value_of(n), n % 3 < 2));
@@ -270,9 +269,10 @@ fn a_bulk_load_is_the_same_tree() {
     }
 }
 
-/// The first separator of an inner page may be all of its prefix, and so look like the empty one in slot 0.
+/// The first real separator of an inner page can equal the page's prefix. It is then stored like the empty
+/// one in slot 0.
 #[test]
-fn a_separator_equal_to_the_prefix_is_above_the_first_child() {
+fn separator_equal_to_the_page_prefix_routes_correctly() {
     for below in 1..if cfg!(miri) { 3 } else { 40 } {
         let mut world = World::new(0);
         let first = (0..below).map(|n| format!("aa{n:02}")).chain(["ab".into()]);
@@ -286,7 +286,7 @@ fn a_separator_equal_to_the_prefix_is_above_the_first_child() {
 }
 
 #[test]
-fn an_empty_tree_has_nothing() {
+fn empty_tree_has_no_entries_and_no_pages() {
     let mut world = World::new(0);
     world.probe(b"", b"z");
     world.remove(b"a");
@@ -299,7 +299,7 @@ fn an_empty_tree_has_nothing() {
 }
 
 #[test]
-fn keys_of_two_mebibytes_that_differ_at_the_end() {
+fn two_mebibyte_keys_that_differ_in_the_last_byte_are_distinct() {
     let len = if cfg!(miri) { 6000 } else { 2 << 20 };
     let mut world = World::new(0);
     let keys: Vec<_> = (0..12u8).map(|n| [&vec![b'k'; len - 1][..], &[n]].concat()).collect();

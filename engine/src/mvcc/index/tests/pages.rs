@@ -1,10 +1,11 @@
-//! Pages in a vector, with every rule of the traits enforced and pages that leave memory.
+//! In-memory pages for tests. They enforce every rule of [`WritePages`], and can be evicted to provoke
+//! misses.
 
 use std::cell::Cell;
 
 use crate::pager::page::{Miss, PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 
-/// Splitmix64: enough for tests, and the same everywhere.
+/// A SplitMix64 random number generator, which gives the same sequence on every platform.
 pub struct Random(pub u64);
 
 impl Random {
@@ -25,41 +26,45 @@ enum State {
     Free,
     Private,
     Published,
-    /// Published, and not part of the newest version.
+    /// Published, but no longer part of the newest version.
     Retired,
 }
 
-/// The page memory of a test.
+/// A vector of pages that implements [`ReadPages`] and [`WritePages`].
 pub struct TestPages {
     pages: Vec<Box<Page>>,
     states: Vec<State>,
     resident: Vec<bool>,
-    /// Misses answered so far.
+    /// Number of misses returned so far.
     pub misses: Cell<u64>,
-    /// Pages were damaged on purpose, so one may be reached, and retired, twice.
+    /// Whether a test has corrupted a page, in which case a page may be referenced and retired twice.
     pub damaged: bool,
 }
 
 impl TestPages {
     pub fn new() -> TestPages {
-        // The meta pages are nobody's.
+        // Pages 0 and 1 stand for the meta pages, which the tree must never use.
         let meta = || Box::new([0xee; PAGE_SIZE]);
         let states = vec![State::Free; 2];
         let (resident, misses) = (vec![true; 2], Cell::new(0));
         TestPages { pages: vec![meta(), meta()], states, resident, misses, damaged: false }
     }
 
-    /// Ends the batch: its pages are now immutable.
+    /// Ends the batch, which makes its pages immutable.
     pub fn publish(&mut self) {
         for (no, state) in self.states.iter_mut().enumerate() {
             if *state == State::Private {
                 *state = State::Published;
-                assert_eq!(self.pages[no][..PAGE_HEADER], header(no), "the bytes of `map` in page {no}");
+                assert_eq!(
+                    self.pages[no][..PAGE_HEADER],
+                    header(no),
+                    "the tree modified the pager's header in page {no}"
+                );
             }
         }
     }
 
-    /// No older version is read any more: frees what is not part of the newest one.
+    /// Frees the retired pages. The caller must no longer read older versions.
     pub fn reclaim(&mut self) {
         for no in 0..self.states.len() {
             if self.states[no] == State::Retired {
@@ -73,7 +78,7 @@ impl TestPages {
         self.pages[no].fill(0xdd);
     }
 
-    /// Lets about one published page in `one_in` leave memory.
+    /// Evicts each published page with a probability of 1 in `one_in`.
     pub fn evict(&mut self, random: &mut Random, one_in: usize) {
         for no in 2..self.pages.len() {
             if matches!(self.states[no], State::Published | State::Retired) && random.below(one_in) == 0 {
@@ -83,7 +88,7 @@ impl TestPages {
     }
 
     pub fn bring_in(&mut self, no: PageNo) {
-        assert!(!self.resident[no.0 as usize], "page {} was in memory", no.0);
+        assert!(!self.resident[no.0 as usize], "page {} is already in memory", no.0);
         self.resident[no.0 as usize] = true;
     }
 
@@ -91,27 +96,28 @@ impl TestPages {
         self.resident.fill(true);
     }
 
-    /// Overwrites a page behind the tree's back.
+    /// Modifies a page directly, bypassing the tree and the copy-on-write rules.
     pub fn damage(&mut self, no: PageNo, change: impl FnOnce(&mut Page)) {
         self.damaged = true;
         change(&mut self.pages[no.0 as usize]);
     }
 
-    /// Pages of the newest version.
+    /// Returns the number of pages in the newest version.
     pub fn in_use(&self) -> u64 {
         let used = |state: &&State| matches!(state, State::Private | State::Published);
         self.states.iter().filter(used).count() as u64
     }
 }
 
-/// What stands in the first bytes of a page and is not the tree's.
+/// Returns the pattern that stands in for the pager's header, which the tree must leave unchanged.
 fn header(no: usize) -> [u8; PAGE_HEADER] {
     [no as u8 ^ 0x5a; PAGE_HEADER]
 }
 
 impl ReadPages for TestPages {
     fn page(&self, no: PageNo) -> Result<&Page, Miss> {
-        // A damaged tree may name any page: one that is not there reads as zeroes, which are no tree page.
+        // A corrupt tree may reference any page. One that does not exist reads as zeroes, which is not a
+        // valid page.
         let at = no.0 as usize;
         if at < self.pages.len() && !self.resident[at] {
             self.misses.set(self.misses.get() + 1);
@@ -151,7 +157,7 @@ impl WritePages for TestPages {
             State::Private => self.free(at),
             State::Published => self.states[at] = State::Retired,
             _ if self.damaged => {}
-            state => panic!("page {at} was retired when {state:?}"),
+            state => panic!("page {at} was retired in state {state:?}"),
         }
     }
 }

@@ -1,8 +1,10 @@
-//! An image as the first state of a new cluster: the way from etcd, and back from a disaster.
+//! Creates the data directory of a new cluster's member from a snapshot file, for migration from etcd and for
+//! disaster recovery.
 //!
-//! What stays is what etcd's own tool lets stay (`etcdutl/snapshot/v3_snapshot.go`): all versions of all keys, the
-//! compaction, leases, users, roles and alarms. Members and log are new. Every member of the cluster restores the same
-//! image, and the entries that found the cluster count as applied: so all of them begin at one place.
+//! A restore keeps the same data as etcd's tool (`etcdutl/snapshot/v3_snapshot.go`): all versions of all
+//! keys, the compaction revision, leases, users, roles and alarms. The membership and the Raft log are new.
+//! Every member restores the same file, and the entries that add the initial members count as already
+//! applied, so all members start at the same log position.
 
 use raft::{ConfState, MemberId};
 
@@ -28,64 +30,55 @@ use crate::types::{LeaseId, Member, Revision, Seq};
 use crate::wal::recover::{RecoverError, Voters};
 use crate::wal::{self, EntryId, Identity};
 
-/// A store that has come further has no room to go on.
+/// The highest revision that a restored store may have. It leaves enough revisions for future writes.
 const REVISION_MAX: i64 = i64::MAX / 2;
 
-/// Term of the entries that found a cluster.
+/// The term of the entries that add the initial members.
 const FOUNDING_TERM: u64 = 1;
 
-/// Whose state it becomes.
+/// The member and cluster for which a snapshot is restored.
 #[derive(Clone, Debug)]
 pub struct Founding {
-    /// The cluster and the member.
+    /// The IDs of the new cluster and of this member.
     pub identity: Identity,
-    /// Who begins the cluster, this member among them.
+    /// The initial members of the new cluster, including this member.
     pub founders: Vec<Member>,
-    /// Revisions to leave out, for clients that have seen later ones than the image has; everything before is compacted
-    /// then. 0 changes nothing.
+    /// The number of revisions to skip (`--bump-revision`), for clients that have seen revisions newer than
+    /// the snapshot. If it is positive, all earlier revisions are marked as compacted. Zero changes nothing.
     pub bump: i64,
 }
 
-/// Why there is no state.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// An error restoring a snapshot file.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The image.
-    Image(read::Error),
-    /// History or index.
-    Store(install::Error),
-    /// The log.
+    /// The snapshot file could not be read or is corrupt.
+    #[error(transparent)]
+    Image(#[from] read::Error),
+    /// The history or the index could not be built.
+    #[error("{}", store_error_message(.0))]
+    Store(#[from] install::Error),
+    /// The WAL could not be created.
+    #[error(transparent)]
     Log(RecoverError),
 }
 
-impl From<read::Error> for Error {
-    fn from(error: read::Error) -> Error {
-        Error::Image(error)
+/// Describes an error of the store builder, whose own messages refer to a Raft snapshot.
+fn store_error_message(error: &install::Error) -> String {
+    match error {
+        install::Error::NoRoom => "cannot write the restored data: the disk is full".to_owned(),
+        install::Error::Damaged(what) => read::Error::Damaged(what.clone()).to_string(),
+        error => error.to_string(),
     }
 }
 
-impl From<install::Error> for Error {
-    fn from(error: install::Error) -> Error {
-        Error::Store(error)
-    }
-}
-
-impl std::fmt::Display for Error {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Error::Image(error) => error.fmt(f),
-            Error::Store(install::Error::NoRoom) => f.write_str("the disk has no room for what is restored"),
-            Error::Store(install::Error::Damaged(what)) => write!(f, "the snapshot is damaged: {what}"),
-            Error::Store(error) => error.fmt(f),
-            Error::Log(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
-
-/// Makes a data directory, empty so far, of an image. Returns where its revisions are.
+/// Restores `database` into the empty data directory `disk`. Returns the current and compaction revisions.
 ///
-/// Blocks. `nonce` is a random number. What an error leaves is of no use.
+/// This function blocks on the disk. `nonce` is a random number for the new WAL.
+///
+/// # Errors
+///
+/// Returns an [`Error`] if the snapshot is corrupt or a disk operation fails. The contents of the directory
+/// are unusable in that case.
 pub fn restore(
     database: &Database<'_>,
     founding: &Founding,
@@ -93,7 +86,8 @@ pub fn restore(
     nonce: u64,
 ) -> Result<State, Error> {
     let opened = pager::open_anew(disk, pager::Limits::default()).map_err(install::Error::Index)?;
-    // The image lacks what its compaction removed, and may have some of it: reclaim finds out, as after a compaction.
+    // The file may still contain some compacted versions. Import them all and let reclaim remove them, as it
+    // does after any compaction.
     let floor = Revision::NEVER_COMPACTED;
     let mut versions = Versions::new(Build::begin(opened.writer, floor));
     database.each("key", |key, value| {
@@ -116,31 +110,34 @@ pub fn restore(
     let voters = founding.founders.iter().map(|founder| MemberId(founder.id));
     let members = Members { conf_state: ConfState::new(voters, []), index: applied.index };
     build.finish(disk, history.chunks(), state, applied, &members)?;
-    // Nobody has promised anything yet, so that nothing can be missing.
+    // The new member has not acknowledged any entry or vote, so an empty WAL does not indicate data loss.
     let mut log = wal::recover(disk, founding.identity, applied, Voters::Single).map_err(Error::Log)?;
     log.hard_state.term = FOUNDING_TERM;
     wal::open(disk, &log, wal::Config::default(), nonce).map_err(Error::Log)?;
     Ok(state)
 }
 
-/// The history on its way, row by row.
+/// Converts the rows of etcd's `key` bucket, in order, into history records and index entries.
 struct Versions {
     build: Build,
     history: Import,
     jumps: Jumps,
-    /// The last record: the row behind it tells whether it ends its transaction.
+    /// The most recent record. It is held back because only the next row shows whether it ends its
+    /// transaction.
     unsealed: Vec<u8>,
-    /// Revision and place of the last row.
+    /// The main revision and sub-revision of the last row.
     last: (Revision, u32),
 }
 
 impl Versions {
     fn new(build: Build) -> Versions {
-        // Cached: all clients of a restored cluster begin with a list.
+        // Write through the page cache, because the clients of a restored cluster start by listing their
+        // keys.
         let history = Import::new(history::Config::default(), 1, Durability::Cached);
         Versions { build, history, jumps: Jumps::default(), unsealed: Vec::new(), last: (Revision(0), 0) }
     }
 
+    /// Validates and imports one row of the `key` bucket.
     fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         let damaged = || unreadable("key", key);
         let (main, sub, tombstone) = RowKey::parse(key).ok_or_else(damaged)?;
@@ -149,13 +146,13 @@ impl Versions {
         }
         let before = std::mem::replace(&mut self.last, (main, sub));
         if value.is_empty() && !tombstone {
-            // `etcdutl snapshot restore --bump-revision` leaves one: it only says how far revisions are. The record before it may
-            // have to be said again.
+            // `etcdutl snapshot restore --bump-revision` writes such a row only to mark the current revision.
+            // Leave the previous record unsealed, because `finish` may have to repeat it.
             return Ok(());
         }
         self.seal(main != before.0)?;
         let kv = wire::KeyValue::parse(value).filter(|kv| !kv.key.is_empty()).ok_or_else(damaged)?;
-        // No revision gives a key more than one version.
+        // The version cannot exceed the number of revisions since the key was created.
         let is_sound = kv.mod_revision == main.0
             && (1..=main.0).contains(&kv.create_revision)
             && (1..=main.0 - kv.create_revision + 1).contains(&kv.version);
@@ -176,19 +173,23 @@ impl Versions {
         Ok(())
     }
 
-    /// Hands the last record on.
+    /// Passes the held-back record, if any, to the index and the history.
     fn seal(&mut self, ends_transaction: bool) -> Result<(), Error> {
         if !self.unsealed.is_empty() {
             record::seal(&mut self.unsealed, ends_transaction);
             let record = Record::trusted(&self.unsealed);
-            self.build.add(Hint::of(&record).expect("its row was found sound"))?;
-            assert!(self.history.add(&record), "the index took record {}", record.seq());
+            self.build.add(Hint::of(&record).expect("the row was validated when it was added"))?;
+            assert!(
+                self.history.add(&record),
+                "the history rejected record {}, which is indexed",
+                record.seq()
+            );
             self.unsealed.clear();
         }
         Ok(())
     }
 
-    /// Writes the chunks that are full.
+    /// Writes the history chunks that are complete.
     fn flush(&mut self, disk: &mut dyn Disk) -> Result<(), Error> {
         while let Some(op) = self.history.poll() {
             disk.run(op)
@@ -197,15 +198,16 @@ impl Versions {
         Ok(())
     }
 
-    /// That was all, and `revision` is the newest.
+    /// Completes the history. `revision` is the current revision of the restored store.
     ///
-    /// That may be compacted, and then a deletion before it is dead. But a history ends with a record that reclaim leaves
-    /// there, and a deletion of that revision itself is one: so the last one is said again.
+    /// The history must end with a record that reclaim keeps. If it ends with a tombstone older than
+    /// `revision`, a compaction at `revision` makes that record obsolete. A tombstone exactly at the
+    /// compaction revision is kept, so the last deletion is repeated at `revision`.
     fn end(&mut self, revision: Revision) -> Result<(), Error> {
         let last = (!self.unsealed.is_empty()).then(|| Record::trusted(&self.unsealed));
         if let Some(last) = last.filter(|last| last.is_tombstone() && last.main() < revision) {
             let deleted = last.wire().to_vec();
-            // A row that only says how far revisions are may have been there.
+            // A revision marker row may have advanced `self.last`. Reset it so that the new row is in order.
             self.last = (last.main(), last.sub());
             self.add(&RowKey::new(revision, 0, true), &deleted)?;
         }
@@ -215,11 +217,14 @@ impl Versions {
     }
 }
 
-/// Revisions, where `newest` is that of the last row. What the compaction removed may have been newer.
+/// Computes the current and compaction revisions of the restored store.
+///
+/// `newest` is the revision of the last row. The compaction revision can be higher, if the compaction removed
+/// the newest rows.
 fn state(database: &Database<'_>, newest: Revision, bump: i64) -> Result<State, Error> {
     let meta = database.rows("meta")?;
     let mut compacted = Revision::NEVER_COMPACTED;
-    // One that etcd had begun is made here: at once, as any other.
+    // A compaction that etcd had scheduled but not finished takes effect as well.
     for name in ["finishedCompactRev", "scheduledCompactRev"] {
         if let Some(key) = meta.get(name.as_bytes()) {
             let (main, _, _) = RowKey::parse(key).ok_or_else(|| unreadable("meta", name.as_bytes()))?;
@@ -229,7 +234,7 @@ fn state(database: &Database<'_>, newest: Revision, bump: i64) -> Result<State, 
     let newest = newest.max(compacted).max(Revision::INITIAL);
     let revision = newest.0.checked_add(bump).filter(|revision| *revision <= REVISION_MAX);
     let revision = revision.map(Revision).ok_or_else(|| {
-        read::Error::Damaged(format!("{bump} revisions behind {newest} are more than there can be"))
+        read::Error::Damaged(format!("revision {newest} plus a bump of {bump} exceeds the maximum"))
     })?;
     Ok(State { revision, compacted: if bump > 0 { revision } else { compacted } })
 }
@@ -256,7 +261,7 @@ fn put_alarms(database: &Database<'_>, build: &mut Build) -> Result<(), Error> {
     Ok(())
 }
 
-/// Users and roles, in the same messages as in our own rows.
+/// Reads the auth buckets. Users and roles have the same encoding there as in Kontiki's auth table.
 fn users(database: &Database<'_>) -> Result<Auth, Error> {
     let state = database.rows("auth")?;
     let enabled = state.get(&b"authEnabled"[..]).is_some_and(|value| value[..] == [1]);
@@ -264,7 +269,7 @@ fn users(database: &Database<'_>) -> Result<Auth, Error> {
         Some(value) => value[..].try_into().map_err(|_| unreadable("auth", b"authRevision"))?,
         None => [0; 8],
     };
-    // As etcd, where nobody has asked yet.
+    // As in etcd, the auth revision is 1 if authentication has never been configured.
     let mut rows = vec![Entry::State(enabled, u64::from_be_bytes(revision).max(1))];
     for (bucket, table) in [("authUsers", auth::USER), ("authRoles", auth::ROLE)] {
         for (name, value) in database.rows(bucket)? {
@@ -275,7 +280,7 @@ fn users(database: &Database<'_>) -> Result<Auth, Error> {
     Ok(Auth::of_rows(rows))
 }
 
-/// The first `N` fields of a message that has no others, and only integers.
+/// Decodes a protobuf message that has only varint fields numbered 1 to `N`. Missing fields are zero.
 fn integers<const N: usize>(mut message: &[u8]) -> Option<[i64; N]> {
     let mut fields = [0; N];
     while let Some((&tag, rest)) = message.split_first() {
@@ -287,10 +292,7 @@ fn integers<const N: usize>(mut message: &[u8]) -> Option<[i64; N]> {
 }
 
 fn unreadable(bucket: &str, key: &[u8]) -> Error {
-    Error::Image(read::Error::Damaged(format!(
-        "the row {} of the bucket {bucket} makes no sense",
-        key.escape_ascii()
-    )))
+    Error::Image(read::Error::Damaged(format!("row {} of bucket {bucket} is malformed", key.escape_ascii())))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Images of stores, and the members that begin with them.
+//! Tests that restore snapshot files and start a member from the result.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ fn founding(count: u64) -> Founding {
     Founding { identity: Identity { cluster: CLUSTER, member: 1 }, founders, bump: 0 }
 }
 
-/// Restores a file without a look at its hash.
+/// Restores a file to an in-memory disk, without checking its hash.
 fn restored(file: &[u8], founding: &Founding) -> Result<(MemDisk, State), Error> {
     let read = |buffer: &mut [u8], at: u64| -> io::Result<()> {
         let bytes = file.get(at as usize..).and_then(|rest| rest.get(..buffer.len()));
@@ -41,7 +41,7 @@ fn restored(file: &[u8], founding: &Founding) -> Result<(MemDisk, State), Error>
     Ok((disk, state))
 }
 
-/// A member that began with an image.
+/// A replica that runs on a restored data directory, with a simulated clock.
 struct Begun {
     replica: Replica,
     disk: MemDisk,
@@ -49,7 +49,7 @@ struct Begun {
 }
 
 impl Begun {
-    #[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
+    #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
     fn open(mut disk: MemDisk, founding: &Founding) -> Begun {
         let now = Instant::now();
         let mut config = Config::new(CLUSTER, 1, 7);
@@ -60,6 +60,7 @@ impl Begun {
         Begun { replica, disk, now }
     }
 
+    /// Performs all pending I/O of the replica.
     fn work(&mut self) {
         let Begun { replica, disk, .. } = self;
         while let Some(work) = replica.poll_work() {
@@ -78,7 +79,7 @@ impl Begun {
         }
     }
 
-    /// Reads what is on the disk: nothing is in memory yet.
+    /// Runs `read` on the store, and retries it after loading the data for each cache miss.
     fn read<T>(&mut self, read: impl Fn(&View<'_, pager::Writer>) -> Result<T, Cold>) -> T {
         loop {
             let cold = match read(&self.replica.view()) {
@@ -90,7 +91,7 @@ impl Begun {
         }
     }
 
-    /// Puts a key, as the only member; returns its revision.
+    /// Puts a key and returns the new revision. The replica must be the only member.
     fn put(&mut self, key: &[u8]) -> i64 {
         let mut asked = false;
         for _ in 0..1000 {
@@ -108,10 +109,10 @@ impl Begun {
             }
             self.now = self.replica.handle_timeout(self.now).max(self.now + Duration::from_millis(1));
         }
-        panic!("no answer")
+        panic!("the put did not complete")
     }
 
-    /// Goes on until `done`.
+    /// Runs the replica until `done` returns true.
     fn run(&mut self, done: impl Fn(&Replica) -> bool) {
         for _ in 0..10_000 {
             self.replica.turn(self.now).unwrap();
@@ -122,18 +123,18 @@ impl Begun {
             }
             self.now = self.replica.handle_timeout(self.now).max(self.now + Duration::from_millis(1));
         }
-        panic!("it does not come to that")
+        panic!("the replica did not reach the expected state")
     }
 }
 
-/// All keys of a revision, as answers show them.
+/// Returns the encoded `KeyValue` of every key that is live at `revision`.
 fn keys<R: ReadPages>(view: &View<'_, R>, revision: i64) -> Result<Vec<Vec<u8>>, Cold> {
     let at = view.at(Revision(revision))?;
     let mut keys = Vec::new();
     let mut scan = view.index.scan(KeyRange::new(b"\0", b"\0"));
     while let Some((key, entry)) = scan.next()? {
         if let Some(found) = view.version_at(key, &entry, at)? {
-            let record = view.history.record(found.seq)?.expect("a version that exists has its record");
+            let record = view.history.record(found.seq)?.expect("a visible version must have a record");
             keys.push(record.wire().to_vec());
         }
     }
@@ -141,10 +142,10 @@ fn keys<R: ReadPages>(view: &View<'_, R>, revision: i64) -> Result<Vec<Vec<u8>>,
 }
 
 fn hash<R: ReadPages>(view: &View<'_, R>, revision: i64) -> Result<KvHash, Cold> {
-    let mut task = HashTask::new(view, revision).expect("the revision can be read");
+    let mut task = HashTask::new(view, revision).expect("the revision must be readable");
     match task.advance(view, &mut Budget(u32::MAX))? {
         Progress::Done(hash) => Ok(hash),
-        Progress::More => panic!("the budget was used up"),
+        Progress::More => panic!("the hash did not finish within an unlimited budget"),
     }
 }
 
@@ -157,7 +158,7 @@ fn attached<R: ReadPages>(view: &View<'_, R>, id: LeaseId) -> Result<Vec<Vec<u8>
     Ok(keys)
 }
 
-/// A store that was compacted at 8 and is at 12, with everything that a snapshot takes along.
+/// Builds a store at revision 12, compacted at revision 8, with leases, deletions and a transaction.
 fn world() -> World {
     let mut world = World::calm();
     let put =
@@ -192,7 +193,7 @@ fn world() -> World {
     world
 }
 
-/// The image of a world, and what is in it beside keys.
+/// Returns an image of the store, and the metadata that was written into it.
 fn image(world: &World) -> (Vec<u8>, Facts) {
     let view = world.store.view();
     let mut auth = Auth { enabled: true, revision: 12, ..Auth::default() };
@@ -220,7 +221,7 @@ fn image(world: &World) -> (Vec<u8>, Facts) {
 }
 
 #[test]
-fn a_restored_member_has_what_the_image_has() {
+fn restored_member_has_the_state_of_the_snapshot() {
     let mut world = world();
     let (file, facts) = image(&world);
     let founding = founding(1);
@@ -242,7 +243,7 @@ fn a_restored_member_has_what_the_image_has() {
 }
 
 #[test]
-fn members_that_restore_one_image_begin_at_one_place() {
+fn restored_member_starts_after_the_bootstrap_entries() {
     let (file, _) = image(&world());
     let founding = founding(3);
     let begun = Begun::open(restored(&file, &founding).unwrap().0, &founding);
@@ -251,10 +252,10 @@ fn members_that_restore_one_image_begin_at_one_place() {
     assert!(!begun.replica.raft().is_leader() && !begun.replica.raft().is_recovering());
 }
 
-/// Key and value of a row.
+/// The key and value of a row.
 type Pair<'a> = (&'a [u8], &'a [u8]);
 
-/// A file with these rows.
+/// Builds a bbolt file with the given buckets.
 fn file_of(buckets: &[(&str, &[Pair<'_>])]) -> Vec<u8> {
     let mut pages = Pages { out: Vec::new(), next: FIRST_PAGE };
     let mut root = Tree::new();
@@ -272,12 +273,13 @@ fn file_of(buckets: &[(&str, &[Pair<'_>])]) -> Vec<u8> {
     file
 }
 
-/// The key `k` of revision 2.
+/// The encoded `KeyValue` of key `k`, created at revision 2.
 const K: &[u8] = b"\x0a\x01k\x10\x02\x18\x02\x20\x01";
 
-/// Clients may have seen revisions that the image has not. etcd's tool leaves some out, too, and marks where it ended.
+/// Clients may have seen revisions newer than the snapshot. The file contains the marker row that `etcdutl`
+/// writes when it bumps the revision, and Kontiki's own bump is applied on top of it.
 #[test]
-fn revisions_may_be_left_out() {
+fn revision_bump_skips_revisions() {
     let (first, last) = (RowKey::new(Revision(2), 0, false), RowKey::new(Revision(1002), 0, false));
     let file = file_of(&[("key", &[(&first, K), (&last, b"")])]);
     for bump in [0, 1 << 33] {
@@ -293,13 +295,14 @@ fn revisions_may_be_left_out() {
     }
 }
 
-/// Found by review: reclaim took the deletion, and the member did not start again.
+/// Regression test: reclaim removed the final tombstone, and the member could not restart.
 #[test]
-fn a_store_that_ends_with_a_deletion_may_leave_revisions_out() {
+fn bumped_store_that_ends_with_a_tombstone_restarts_after_reclaim() {
     let (put, deletion) = (RowKey::new(Revision(2), 0, false), RowKey::new(Revision(3), 0, true));
     let rows: [Pair<'_>; 2] = [(&put, K), (&deletion, b"\x0a\x01k")];
     is_whole_behind_a_deletion(&file_of(&[("key", &rows)]), 1000);
-    // `etcdutl snapshot restore --bump-revision` did it, and nothing was written since.
+    // In this file, `etcdutl snapshot restore --bump-revision` did the bump and nothing was written
+    // afterwards.
     let marker = RowKey::new(Revision(1003), 0, false);
     let rows = [rows[0], rows[1], (&marker, b"")];
     is_whole_behind_a_deletion(
@@ -319,12 +322,12 @@ fn is_whole_behind_a_deletion(file: &[u8], bump: i64) {
     let mut again = Begun::open(begun.disk, &founding);
     assert_eq!(again.read(|view| keys(view, 1003)), [K; 0]);
     assert_eq!(again.put(b"a"), 1004);
-    // The next page of a list that was begun before.
+    // Read at the old revision again, as the next page of a paginated list would.
     assert_eq!(again.read(|view| keys(view, 1003)), [K; 0]);
 }
 
 #[test]
-fn a_compaction_that_etcd_had_begun_is_made() {
+fn scheduled_compaction_takes_effect_on_restore() {
     let (row, compacted) = (RowKey::new(Revision(2), 0, false), RowKey::new(Revision(5), 0, false));
     let file = file_of(&[("key", &[(&row, K)]), ("meta", &[(b"scheduledCompactRev", &compacted)])]);
     let (_, state) = restored(&file, &founding(1)).unwrap();
@@ -332,7 +335,7 @@ fn a_compaction_that_etcd_had_begun_is_made() {
 }
 
 #[test]
-fn rows_that_no_server_writes_are_damage() {
+fn inconsistent_key_rows_are_rejected() {
     let key = |main, tombstone| RowKey::new(Revision(main), 0, tombstone).to_vec();
     let check = |rows: &[(Vec<u8>, &[u8])], expected: Option<i64>| {
         let rows: Vec<Pair<'_>> = rows.iter().map(|(key, value)| (&key[..], *value)).collect();
@@ -353,7 +356,7 @@ fn rows_that_no_server_writes_are_damage() {
 }
 
 #[test]
-fn damage_is_no_panic() {
+fn restoring_a_corrupt_file_does_not_panic() {
     let (file, _) = image(&world());
     let founding = founding(1);
     for at in (0..file.len()).filter(|at| file[*at] != 0).step_by(7) {

@@ -1,4 +1,4 @@
-//! The typed face of the tree: keys with their entries, and the small tables beside them.
+//! Tests the typed interface of the index: the key table with its entries, and the metadata tables.
 
 use super::Root;
 use super::pages::TestPages;
@@ -24,7 +24,7 @@ fn scan(view: IndexView<'_, TestPages>, keys: KeyRange<'_>) -> Vec<String> {
 }
 
 #[test]
-fn ranges_of_keys_see_no_other_table() {
+fn key_ranges_exclude_rows_of_other_tables() {
     let mut index = Index::new(TestPages::new(), Root::EMPTY);
     for (i, key) in [&b"a"[..], b"a\0", b"b", b"c", b"\xff\xff"].into_iter().enumerate() {
         assert_eq!(index.put(key, &entry(i as i64 + 2, key == b"b")), Ok(Before::Absent));
@@ -54,7 +54,7 @@ fn ranges_of_keys_see_no_other_table() {
 }
 
 #[test]
-fn a_scan_goes_on_after_a_key() {
+fn scan_resumes_after_the_given_key() {
     let mut index = Index::new(TestPages::new(), Root::EMPTY);
     for n in 0..1000 {
         index.put(format!("{n:03}").as_bytes(), &entry(n + 1, false)).unwrap();
@@ -106,14 +106,14 @@ fn rows_of_a_table_are_listed_by_prefix() {
 }
 
 #[test]
-fn a_key_whose_value_is_no_entry_is_damage() {
+fn malformed_key_entry_is_reported_as_corruption() {
     let (mut pages, mut root) = (TestPages::new(), Root::EMPTY);
     super::put(&mut pages, &mut root, b"kx", b"?", true).unwrap();
     assert!(matches!(IndexView::new(&pages, root).get(b"x"), Err(Error::Damaged { .. })));
 }
 
 #[test]
-fn roots_round_trip_and_impossible_ones_are_refused() {
+fn roots_round_trip_and_inconsistent_roots_are_rejected() {
     let mut root = Root { height: 3, live: 5, entries: 7, ..Root::EMPTY };
     assert_eq!(Root::decode(&root.encode()), Some(root));
     assert_eq!(Root::decode(&Root::EMPTY.encode()), Some(Root::EMPTY));

@@ -1,4 +1,5 @@
-//! Answers as a client sees them, and as one line of text.
+//! Responses with their keys and values filled in, as a client sees them, and a one-line text format for
+//! them.
 
 use std::fmt;
 
@@ -16,7 +17,7 @@ pub struct Kv {
     pub lease: LeaseId,
 }
 
-/// An answer with its records read.
+/// A response in which references to history records have been replaced by the key-value pairs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shown {
     Range {
@@ -34,7 +35,7 @@ pub enum Shown {
         deleted: i64,
         prev: Vec<Kv>,
     },
-    /// A nested one shows no revision.
+    /// The revision is `None` for a nested transaction.
     Txn {
         revision: Option<i64>,
         succeeded: bool,
@@ -60,7 +61,7 @@ pub enum Shown {
     },
 }
 
-/// `key=value` and created.modified.version, and the lease if there is one.
+/// Formats the pair as ` key=value created.modified.version`, followed by ` of LEASE` if it has a lease.
 impl fmt::Display for Kv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Kv { key, value, created, modified, version, lease } = self;
@@ -69,7 +70,7 @@ impl fmt::Display for Kv {
     }
 }
 
-/// Name of the answer, `@revision`, then what it says.
+/// Formats the response as `kind@revision`, followed by its contents. A range ends with its count.
 impl fmt::Display for Shown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

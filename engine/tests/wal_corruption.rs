@@ -1,4 +1,6 @@
-//! Rot, lies of the drive and failing operations: detected or harmless, never a wrong entry.
+//! Tests the WAL against bit rot, lost and misdirected writes, failing operations and a full disk.
+//!
+//! Every fault must be either detected or harmless. Recovery must never return an entry that was not written.
 
 mod wal_world;
 
@@ -17,7 +19,7 @@ use wal_world::{IDENTITY, World, config, segments};
 
 const DSYNC: Mode = Mode::Dsync { depth: 4 };
 
-/// A log with many blocks, nothing in flight, and a durable seal at the end.
+/// Returns a WAL with many blocks, no operation in flight, and a durable seal at the end.
 fn sealed_world(seed: u64) -> World {
     let mut world = World::new(DSYNC, seed);
     for event in 0..150 {
@@ -40,7 +42,7 @@ fn sealed_world(seed: u64) -> World {
     world
 }
 
-/// Places of all blocks that a start would accept.
+/// Returns the file, offset and header of every block in the WAL, not counting copies of head blocks.
 fn blocks(world: &mut World) -> Vec<(FileName, u64, Header)> {
     let mut found = Vec::new();
     for (file, len) in segments(&mut world.disk) {
@@ -60,15 +62,17 @@ fn blocks(world: &mut World) -> Vec<(FileName, u64, Header)> {
     found
 }
 
+/// The effect of a fault on recovery.
 #[derive(Debug, PartialEq)]
 enum Seen {
     Harmless,
     Detected,
-    /// The rot hit the last block, which nothing after it vouches for.
+    /// The fault hit a block that no later block reports as durable, so it was discarded as a torn write.
     TakenForTorn,
 }
 
-/// Recovers a rotten disk. Whatever comes out, entries are right.
+/// Recovers a disk with a fault and classifies the result. In every case, verifies that only entries that
+/// were written are returned.
 fn judge(world: &World, disk: &mut MemDisk) -> Seen {
     let state = world.state();
     let prefix = |recovered: &Recovered| {
@@ -79,16 +83,16 @@ fn judge(world: &World, disk: &mut MemDisk) -> Seen {
     };
     match recover(disk, IDENTITY, world.applied, Voters::Single) {
         Ok(recovered) => {
-            assert!(prefix(&recovered), "entries nobody pushed");
+            assert!(prefix(&recovered), "recovery returned entries that were never written");
             let whole = recovered.last() == state.last() && recovered.hard_state.term == state.term;
             if whole { Seen::Harmless } else { Seen::TakenForTorn }
         }
-        Err(RecoverError::Damaged { .. } | RecoverError::CommitLost { .. } | RecoverError::Format { .. }) => {
+        Err(RecoverError::Corrupt { .. } | RecoverError::CommitLost { .. } | RecoverError::Format { .. }) => {
             let recovered = recover(disk, IDENTITY, world.applied, Voters::Group);
             if let Ok(recovered) = recovered {
-                assert!(prefix(&recovered), "entries nobody pushed");
+                assert!(prefix(&recovered), "recovery returned entries that were never written");
                 let Standing::Recovering { promised } = recovered.standing else {
-                    panic!("a member of a group forgot a promise");
+                    panic!("a member that lost acknowledged data is not recovering");
                 };
                 assert!(promised.index >= state.last().index, "{promised:?} below {:?}", state.last());
                 assert_eq!(recovered.hard_state.term, state.term);
@@ -100,7 +104,7 @@ fn judge(world: &World, disk: &mut MemDisk) -> Seen {
 }
 
 #[test]
-fn rot_is_detected_or_harmless() {
+fn bit_rot_is_detected_or_harmless() {
     let mut world = sealed_world(1);
     let blocks = blocks(&mut world);
     let (seal_file, seal_at, seal) = blocks.last().unwrap().clone();
@@ -116,12 +120,12 @@ fn rot_is_detected_or_harmless() {
             disk.flip_bit(*file, at + byte, pcg.below(8) as u8);
             flips += 1;
             if judge(&world, &mut disk) == Seen::TakenForTorn {
-                panic!("block {} byte {byte}: sealed data was cut silently", header.number);
+                panic!("block {} byte {byte}: sealed data was silently discarded", header.number);
             }
         }
     }
-    assert!(flips > 1000, "{flips} flips");
-    // The seal itself is what remains ambiguous: it holds nothing.
+    assert!(flips > 1000, "only {flips} bit flips were tested");
+    // Corruption in the seal itself looks like a torn write, but the seal contains no entries.
     assert_eq!(
         (seal.first_index, seal.last_index),
         (world.state().last().index + 1, world.state().last().index)
@@ -130,7 +134,7 @@ fn rot_is_detected_or_harmless() {
     disk.flip_bit(seal_file, seal_at + 20, 0);
     assert_eq!(judge(&world, &mut disk), Seen::Harmless);
 
-    // Without a seal the last window in flight is ambiguous, and only that.
+    // Without a seal, exactly the blocks above the durable watermark are mistaken for torn writes.
     world.push_entries(&[100]);
     world.settle();
     world.push_entries(&[100]);
@@ -141,12 +145,12 @@ fn rot_is_detected_or_harmless() {
         let mut disk = world.disk.clone();
         disk.flip_bit(*file, at + 130, 0);
         let torn = judge(&world, &mut disk) == Seen::TakenForTorn;
-        assert_eq!(torn, header.number > proven, "block {} with {proven} proven", header.number);
+        assert_eq!(torn, header.number > proven, "block {} with watermark {proven}", header.number);
     }
 }
 
 #[test]
-fn damage_below_the_applied_entry_costs_the_prefix_only() {
+fn corruption_below_the_applied_entry_drops_only_the_earlier_blocks() {
     let mut world = sealed_world(2);
     let last = world.state().last();
     world.applied = EntryId { index: last.index - 10, ..last };
@@ -158,35 +162,37 @@ fn damage_below_the_applied_entry_costs_the_prefix_only() {
     let recovered = recover(&mut disk, IDENTITY, world.applied, Voters::Single).unwrap();
     assert_eq!(recovered.entries, world.state().entries[world.applied.index as usize..]);
     assert_eq!(recovered.standing, Standing::Sound);
-    assert!(recovered.warnings[0].contains("is damaged at offset"), "{:?}", recovered.warnings);
+    assert!(recovered.warnings[0].contains("is corrupt at offset"), "{:?}", recovered.warnings);
     assert!(!recovered.clean);
 
-    // Life goes on, and the next start says the same.
+    // The WAL can be opened for writing, and the next recovery returns the same entries.
     drop(open(&mut disk, &recovered, config(DSYNC), 99).unwrap());
     let again = recover(&mut disk, IDENTITY, world.applied, Voters::Single).unwrap();
     assert_eq!(again.entries, recovered.entries);
 }
 
 #[test]
-fn a_recovering_member_stays_so_until_told_otherwise() {
+fn recovering_status_persists_across_restarts_until_it_is_cleared() {
     let mut world = sealed_world(3);
     let blocks = blocks(&mut world);
     let (file, at, _) = blocks[blocks.len() / 2].clone();
     world.disk.flip_bit(file, at + 40, 0);
     let refused = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Single).unwrap_err();
     assert!(
-        matches!(&refused, RecoverError::Damaged { file: f, offset, .. } if (*f, *offset) == (file, at)),
+        matches!(&refused, RecoverError::Corrupt { file: f, offset, .. } if (*f, *offset) == (file, at)),
         "{refused}"
     );
     assert!(refused.to_string().contains(&file.to_string()), "{refused}");
     let mut promised = None;
     for nonce in 0..3 {
         let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Group).unwrap();
-        let Standing::Recovering { promised: now } = recovered.standing else { panic!("promise forgotten") };
+        let Standing::Recovering { promised: now } = recovered.standing else {
+            panic!("the member is no longer recovering")
+        };
         assert_eq!(*promised.get_or_insert(now), now);
         open(&mut world.disk, &recovered, config(DSYNC), nonce).unwrap();
     }
-    // A single member does not become sound by restarting.
+    // Restarting as the only voter does not clear the status either.
     recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Single).unwrap_err();
 
     let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Group).unwrap();
@@ -201,7 +207,7 @@ fn a_recovering_member_stays_so_until_told_otherwise() {
 }
 
 #[test]
-fn a_crash_while_a_recovering_member_starts_forgets_nothing() {
+fn crash_during_startup_preserves_the_recovering_status() {
     let mut world = sealed_world(10);
     let blocks = blocks(&mut world);
     let (file, at, _) = blocks[blocks.len() / 2].clone();
@@ -214,7 +220,7 @@ fn a_crash_while_a_recovering_member_starts_forgets_nothing() {
     let mut whole = world.disk.clone();
     let standing = start(&mut whole).unwrap();
     assert!(matches!(standing, Standing::Recovering { .. }));
-    // The last operations are those that change something.
+    // Only the last operations of a startup modify the disk.
     let operations = whole.operations() - 20..whole.operations();
     for (nth, seed) in operations.flat_map(|nth| (0..8).map(move |seed| (nth, seed))) {
         let mut disk = world.disk.clone();
@@ -226,7 +232,7 @@ fn a_crash_while_a_recovering_member_starts_forgets_nothing() {
 }
 
 #[test]
-fn a_damaged_member_of_a_group_lives_on() {
+fn member_with_a_corrupt_wal_can_keep_writing_and_restarting() {
     let mut recovering = 0;
     for seed in 0..120 {
         let mut world = sealed_world(20 + seed % 4);
@@ -240,9 +246,9 @@ fn a_damaged_member_of_a_group_lives_on() {
         for life in 0..4 {
             let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Group).unwrap();
             if let Some(expected) = &expected {
-                assert_eq!(recovered.entries, expected.entries, "seed {seed} life {life}");
-                assert_eq!(recovered.standing, expected.standing, "seed {seed} life {life}");
-                assert_eq!(recovered.hard_state, expected.hard_state, "seed {seed} life {life}");
+                assert_eq!(recovered.entries, expected.entries, "seed {seed} run {life}");
+                assert_eq!(recovered.standing, expected.standing, "seed {seed} run {life}");
+                assert_eq!(recovered.hard_state, expected.hard_state, "seed {seed} run {life}");
             }
             recovering += usize::from(recovered.standing != Standing::Sound);
             let mut writer = open(&mut world.disk, &recovered, config(DSYNC), pcg.next_u64()).unwrap();
@@ -260,15 +266,15 @@ fn a_damaged_member_of_a_group_lives_on() {
             expected = Some(next);
         }
     }
-    assert!(recovering > 200, "{recovering} lives as a recovering member");
+    assert!(recovering > 200, "only {recovering} runs started in the recovering status");
 }
 
 #[test]
-fn check_points_at_the_damage_and_cut_keeps_what_stands_before_it() {
+fn check_locates_corruption_and_cut_keeps_the_entries_before_it() {
     let mut world = sealed_world(4);
     let report = inspect::check(&mut world.disk, 0).unwrap();
     assert_eq!(report.verdict, Verdict::Sound { torn: 0 }, "{report}");
-    assert!(report.to_string().contains("log of member 3e of cluster c1"), "{report}");
+    assert!(report.to_string().contains("WAL of member 3e of cluster c1"), "{report}");
 
     let blocks = blocks(&mut world);
     let (file, at, header) = blocks[blocks.len() / 2].clone();
@@ -297,7 +303,7 @@ fn check_points_at_the_damage_and_cut_keeps_what_stands_before_it() {
     assert_eq!(sound.verdict, Verdict::Sound { torn: 0 }, "{sound}");
 }
 
-/// A block as the writer makes them, under a nonce that was guessed.
+/// Returns a well-formed block with the given number and nonce, as client data might contain it.
 fn forged(number: u64, nonce: u64) -> Vec<u8> {
     let mut body = BytesMut::new();
     body.put_slice(&[1, 0, 0, 0, 4, 0, 0, 0]);
@@ -326,17 +332,17 @@ fn forged(number: u64, nonce: u64) -> Vec<u8> {
 }
 
 #[test]
-fn bytes_that_a_client_stored_never_pass_for_a_block() {
+fn client_data_is_never_mistaken_for_a_block() {
     let seed = 5;
     let nonce = seed | 1 << 40;
-    // With the nonce guessed wrong, blocks inside entries are nothing. With the nonce stolen from the disk, a
-    // stale number still is.
+    // A block embedded in an entry is ignored if its nonce is wrong. Even with the right nonce, it is ignored
+    // if its number is stale.
     for (number, nonce) in [(u64::MAX - 1, nonce ^ 1), (2, nonce)] {
         let mut world = World::new(DSYNC, seed);
         world.push_entries(&[10]);
         world.settle();
-        // The payload begins at HEADER_BYTES + 24 of its block; pad so that the forgery meets a 4 KiB
-        // boundary.
+        // The payload starts at offset `HEADER_BYTES + 24` of its block. Pad it so that the forged block
+        // starts at a 4 KiB boundary.
         let mut data = vec![0; 4096 - HEADER_BYTES - 24];
         data.extend(forged(number, nonce));
         let last = world.state().last();
@@ -352,18 +358,22 @@ fn bytes_that_a_client_stored_never_pass_for_a_block() {
         assert!(Header::decode(&real[at as usize + 4096..]).is_ok(), "the forgery is on a boundary");
         world.check(&world.recover_on(&mut world.disk.clone()).unwrap());
 
-        // The real block around it is torn: the forgery is on the disk for all to see.
+        // Corrupt the enclosing block, so that the scan examines the forged one.
         let mut disk = world.disk.clone();
         disk.flip_bit(file, at + 8, 1);
         let recovered = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
         assert_eq!((recovered.last(), recovered.hard_state.term), (last, 0), "{:?}", recovered.warnings);
         assert_eq!(recovered.standing, Standing::Sound);
-        assert!(recovered.next_block < 10, "the forgery moved the numbers to {}", recovered.next_block);
+        assert!(
+            recovered.next_block < 10,
+            "the forged block advanced the block number to {}",
+            recovered.next_block
+        );
     }
 }
 
 #[test]
-fn lost_and_misdirected_writes_are_seen_once_anything_vouches_for_them() {
+fn lost_and_misdirected_writes_are_detected_once_a_later_block_reports_them_durable() {
     let mut detected = 0;
     let mut cases = 0;
     for seed in 0..200 {
@@ -385,12 +395,15 @@ fn lost_and_misdirected_writes_are_seen_once_anything_vouches_for_them() {
         assert_ne!(seen, Seen::TakenForTorn, "seed {seed} {fault:?}");
         detected += usize::from(seen == Seen::Detected);
     }
-    // Faults can hit an operation that is no write.
-    assert!(detected * 10 > cases * 8, "{detected} of {cases}");
+    // Some faults hit an operation that is not a write, and have no effect.
+    assert!(detected * 10 > cases * 8, "only {detected} of {cases} faults were detected");
 }
 
-/// A settled log of six blocks that hold entries, the block that is `behind` blocks before the last, and the disk after
-/// the drive wrote it so many blocks further on. The index holds what is before it.
+/// Builds a WAL with six blocks of entries and simulates a misdirected write of one of them.
+///
+/// The block that is `from_end` blocks before the last is moved `shift` blocks forward, and the checkpoint
+/// contains all entries before it. Returns the world, the original location and header of that block, and the
+/// faulty disk.
 fn gone_astray(behind: usize, blocks_on: usize) -> (World, (FileName, u64, Header), MemDisk) {
     let mut world = World::new(DSYNC, 1);
     for _ in 0..6 {
@@ -409,43 +422,45 @@ fn gone_astray(behind: usize, blocks_on: usize) -> (World, (FileName, u64, Heade
     (world, (file, at, header), disk)
 }
 
-/// Simulator, lies, seeds 16 and 5371: recovery resumed at the block in the wrong place, nothing followed it there, and
-/// the blocks behind the right place were cut as torn: without a refusal when nobody vouched for them.
+/// Regression test for simulator seeds 16 and 5371 with misdirected writes. Recovery resumed at the
+/// misdirected block, found nothing after it, and discarded the blocks after its correct location as torn. No
+/// error was reported unless a header recorded them as durable.
 #[test]
-fn a_block_that_went_astray_does_not_end_the_log() {
+fn misdirected_block_does_not_end_the_wal() {
     for (behind, blocks_on) in [(0, 2), (0, 5), (1, 3), (1, 5), (2, 4), (2, 5), (4, 6), (4, 9)] {
         let (world, (_, at, header), mut disk) = gone_astray(behind, blocks_on);
         let recovered = recover(&mut disk, IDENTITY, world.applied, Voters::Single);
         let recovered = recovered.unwrap_or_else(|error| panic!("{behind} {blocks_on}: {error}"));
         world.check(&recovered);
         assert_eq!(recovered.last(), world.state().last(), "{behind} {blocks_on}");
-        let place = format!("block {} stands at offset {}", header.number, at + 4096 * blocks_on as u64);
+        let place = format!("block {} is at offset {}", header.number, at + 4096 * blocks_on as u64);
         assert!(
             recovered.warnings.iter().any(|warning| warning.starts_with(&place)),
             "{:?}",
             recovered.warnings
         );
-        // The next start finds it there again.
+        // The next recovery must find the block at the same wrong location.
         open(&mut disk, &recovered, config(DSYNC), 77).unwrap();
         let again = recover(&mut disk, IDENTITY, world.applied, Voters::Single).unwrap();
         assert_eq!(again.entries, recovered.entries, "{behind} {blocks_on}");
     }
 }
 
-/// Nobody can tell whether there was one more block, where a stray one lies right behind the last.
+/// If a misdirected block is directly after the last block, recovery cannot tell whether it overwrote another
+/// one.
 #[test]
-fn what_a_stray_block_may_have_overwritten_is_damage() {
+fn block_possibly_overwritten_by_a_misdirected_write_is_reported_as_corrupt() {
     for (behind, blocks_on) in [(1, 1), (2, 2), (3, 3), (0, 1), (1, 2), (2, 3)] {
         let (world, (file, at, header), mut disk) = gone_astray(behind, blocks_on);
         let refused = recover(&mut disk, IDENTITY, world.applied, Voters::Single).unwrap_err();
         let (on, offset) = (blocks_on as u64, at + 4096 * blocks_on as u64);
         let (block, index) = (header.number + on, header.last_index + on);
-        assert_eq!(refused, RecoverError::Damaged { file, offset, block, index });
+        assert_eq!(refused, RecoverError::Corrupt { file, offset, block, index });
     }
 }
 
 #[test]
-fn every_operation_may_fail_and_nothing_is_acknowledged_after() {
+fn nothing_is_acknowledged_after_any_operation_fails() {
     let trace = |fault: Option<u64>| -> (World, bool) {
         let mut world = World::new(Mode::Fdatasync, 77);
         if let Some(operation) = fault {
@@ -465,7 +480,7 @@ fn every_operation_may_fail_and_nothing_is_acknowledged_after() {
                 if failed {
                     assert_eq!(world.writer.durable(), durable);
                     world.push_entries(&[1]);
-                    assert!(world.writer.poll(true).is_none(), "a failed log goes on");
+                    assert!(world.writer.poll(true).is_none(), "the writer continued after a failure");
                     assert!(world.writer.failure().is_some());
                     return (world, true);
                 }
@@ -483,11 +498,11 @@ fn every_operation_may_fail_and_nothing_is_acknowledged_after() {
         let recovered = world.recover_on(&mut world.disk.clone()).unwrap();
         world.check(&recovered);
     }
-    assert!(failures > 60, "{failures} operations failed");
+    assert!(failures > 60, "only {failures} operations failed");
 }
 
 #[test]
-fn a_full_disk_is_announced_before_the_log_is_full() {
+fn full_disk_is_reported_while_preallocated_space_remains() {
     let mut world = World::new(DSYNC, 6);
     world.settle();
     let total = world.writer.total_bytes();
@@ -507,7 +522,7 @@ fn a_full_disk_is_announced_before_the_log_is_full() {
     assert!(written_after_alarm >= 32 << 10, "{written_after_alarm} bytes after the alarm");
     assert!(world.writer.durable() < world.position && world.writer.failure().is_none());
 
-    // Checkpoints free what is behind; what waited goes out.
+    // Checkpoints free old segments, which allows the queued blocks to be written.
     while world.writer.durable() < world.position {
         world.checkpoint();
         for _ in 0..20 {
@@ -523,27 +538,27 @@ fn a_full_disk_is_announced_before_the_log_is_full() {
 }
 
 #[test]
-fn a_full_disk_does_not_keep_the_log_from_opening() {
+fn wal_opens_on_a_full_disk() {
     let mut world = World::new(DSYNC, 12);
     world.push_entries(&[100]);
     world.settle();
     let total = world.writer.total_bytes();
     world.disk.set_capacity(Some(total));
-    // The segment that was ready for later serves now.
+    // The restart reuses the segment that had been prepared as the next one.
     world.restart();
     assert_eq!(world.state().last().index, 1);
 }
 
 #[test]
-fn a_strangers_log_is_refused() {
+fn wal_of_another_member_is_rejected() {
     let mut world = World::new(DSYNC, 8);
     let other = engine::wal::Identity { member: 9, ..IDENTITY };
     let refused = recover(&mut world.disk, other, EntryId::default(), Voters::Single).unwrap_err();
-    assert!(matches!(refused, RecoverError::Stranger { found: IDENTITY, .. }), "{refused}");
+    assert!(matches!(refused, RecoverError::WrongIdentity { found: IDENTITY, .. }), "{refused}");
 }
 
 #[test]
-fn a_new_log_is_ready_after_four_mebibytes_and_small() {
+fn new_wal_opens_with_4_mib_and_stays_below_32_mib() {
     let mut disk = MemDisk::new();
     let recovered = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
     let mut writer = open(&mut disk, &recovered, Config::default(), 1).unwrap();
@@ -552,10 +567,10 @@ fn a_new_log_is_ready_after_four_mebibytes_and_small() {
         let outcome = disk.run(op);
         writer.on_completed(token, outcome).unwrap();
     }
-    assert!(writer.ahead_bytes() >= 8 << 20, "{} bytes ahead", writer.ahead_bytes());
+    assert!(writer.ahead_bytes() >= 8 << 20, "only {} bytes are preallocated", writer.ahead_bytes());
     let on_disk: u64 = disk.list().unwrap().iter().map(|(_, len)| len).sum();
     assert_eq!(on_disk, writer.total_bytes());
-    assert!(on_disk <= 32 << 20, "{on_disk} bytes in a new log");
+    assert!(on_disk <= 32 << 20, "a new WAL occupies {on_disk} bytes");
 }
 
 fn write_all(writer: &mut Writer, disk: &mut MemDisk) {
@@ -566,7 +581,7 @@ fn write_all(writer: &mut Writer, disk: &mut MemDisk) {
 }
 
 #[test]
-fn snapshot_marks_count_when_the_index_stands_there() {
+fn snapshot_mark_takes_effect_only_if_the_checkpoint_has_reached_it() {
     let mut world = World::new(DSYNC, 9);
     world.push_entries(&[10, 10, 10]);
     let mark = EntryId { index: 50, term: 4 };
@@ -582,10 +597,12 @@ fn snapshot_marks_count_when_the_index_stands_there() {
     assert_eq!(ignored.warnings.len(), 1, "{:?}", ignored.warnings);
 }
 
-/// Found by review: what stood behind the mark was taken for the log's own, or kept the member from starting.
+/// Regression test: entries after the mark used to be treated as part of the old Raft log, or prevented the
+/// member from starting.
 #[test]
-fn nothing_counts_that_was_logged_behind_a_state_that_never_came() {
-    // The old log ended before the mark, at it, and behind it; and what came after filled segments.
+fn entries_after_a_snapshot_that_was_never_installed_are_ignored() {
+    // The old log ends before, at, or after the mark. The entries after the mark fit in one segment or span
+    // several.
     for before in [3, 50, 60] {
         for after in [1, 60] {
             let mut world = World::new(DSYNC, 9);
@@ -609,10 +626,11 @@ fn nothing_counts_that_was_logged_behind_a_state_that_never_came() {
     }
 }
 
-/// The simulator found it: rough cluster 488. What a member acknowledged behind a state it had installed was dropped without
-/// a word when the checkpoint of that state rotted and an older one was used.
+/// Regression test for seed 488 of the simulator's cluster runs with disk faults. The checkpoint of an
+/// installed snapshot was corrupted and the older checkpoint was used. The entries that the member had
+/// acknowledged after the snapshot were then dropped silently.
 #[test]
-fn a_log_that_goes_on_from_a_lost_state_is_refused() {
+fn wal_that_continues_from_a_lost_snapshot_is_rejected() {
     let mut world = World::new(DSYNC, 9);
     world.push_entries(&[10, 10, 10]);
     let mark = EntryId { index: 50, term: 4 };
@@ -631,15 +649,16 @@ fn a_log_that_goes_on_from_a_lost_state_is_refused() {
         assert_eq!(kept.last().index, last);
         for applied in [EntryId::default(), EntryId { index: 2, term: 1 }] {
             let refused = recover(&mut world.disk, IDENTITY, applied, voters).unwrap_err();
-            assert_eq!(refused, RecoverError::Gap { reach: 3, last });
+            assert_eq!(refused, RecoverError::Gap { last_available: 3, last });
         }
     }
 }
 
-/// The simulator found it: rough cluster 849. A member whose log had lost the block that replaced an entry was told that index
-/// and log belong to different members.
+/// Regression test for seed 849 of the simulator's cluster runs with disk faults. A member had lost the block
+/// that replaced an entry, and recovery wrongly reported that its WAL and checkpoint belong to different
+/// members.
 #[test]
-fn an_entry_whose_replacement_is_lost_counts_no_more() {
+fn entry_is_discarded_if_the_block_that_replaced_it_is_lost() {
     let mut world = World::new(DSYNC, 9);
     world.push_entries(&[10, 10, 10, 10]);
     write_all(&mut world.writer, &mut world.disk);
@@ -653,14 +672,14 @@ fn an_entry_whose_replacement_is_lost_counts_no_more() {
     assert_eq!((whole.entries.len(), whole.standing), (0, Standing::Sound));
     let recovered = recover(&mut before, IDENTITY, applied, Voters::Group).unwrap();
     assert_eq!((recovered.last(), recovered.entries), (applied, vec![]));
-    // What stood behind it was of an earlier term.
+    // Entry 4 has an earlier term than the applied entry, so it is not part of the recovery target.
     assert_eq!(recovered.standing, Standing::Recovering { promised: applied });
-    // Alone it has no business with such an index.
+    // The entries of a single voter are never replaced, so for it this state is a mismatch.
     let refused = recover(&mut before, IDENTITY, applied, Voters::Single).unwrap_err();
     assert_eq!(refused, RecoverError::Mismatch { applied, term: 1 });
 }
 
-mod garbage {
+mod random_input {
     use proptest::prelude::*;
 
     use super::*;
@@ -669,7 +688,7 @@ mod garbage {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn any_files_recover_or_are_refused(
+        fn arbitrary_files_do_not_cause_a_panic(
             files in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..20_000), 0..4)
         ) {
             let mut disk = MemDisk::new();
@@ -681,7 +700,7 @@ mod garbage {
         }
 
         #[test]
-        fn a_mangled_log_never_yields_a_foreign_entry(seed in any::<u64>(), strokes in 1..20) {
+        fn random_bit_flips_never_produce_a_wrong_entry(seed in any::<u64>(), strokes in 1..20) {
             let mut world = sealed_world(seed % 4);
             let mut pcg = Pcg::new(seed);
             let files = segments(&mut world.disk);

@@ -1,8 +1,10 @@
-//! Answers recorded from etcd 3.6.16, one a row, and the rules they follow from.
+//! Tests against responses recorded from etcd 3.6.16.
+//!
+//! Expected responses are written in the `Display` format of [`ResolvedResponse`], and errors by their name.
 
 use bytes::Bytes;
 
-use super::show::Shown;
+use super::resolved::Shown;
 use super::world::World;
 use crate::apply::{Applying, authorize, read_txn};
 use crate::auth::By;
@@ -79,7 +81,7 @@ impl World {
         assert_eq!(text(self.range(&range)), expected, "{range:?}");
     }
 
-    /// Keys of a range alone, with `more` and the count.
+    /// Checks only the keys, the `more` flag and the count of a range response.
     fn check_keys(&mut self, range: Range<'_>, expected: &str) {
         let Ok(Shown::Range { kvs, more, count, .. }) = self.range(&range) else { panic!("{range:?}") };
         let keys: String = kvs.iter().map(|kv| format!("{} ", kv.key.escape_ascii())).collect();
@@ -88,7 +90,7 @@ impl World {
 }
 
 #[test]
-fn revisions_versions_and_generations() {
+fn puts_and_deletes_update_revisions_and_versions() {
     let mut world = World::calm();
     world.check_range(range("a", ""), "range@1 0");
     world.check_put(put("a", "1"), "put@2");
@@ -113,7 +115,7 @@ fn revisions_versions_and_generations() {
 }
 
 #[test]
-fn key_ranges() {
+fn range_end_selects_the_keys_to_read_or_delete() {
     let mut world = World::calm();
     for key in ["a", "a\0", "aa", "b", "c"] {
         world.run(&Write::Put(put(key, ""))).unwrap();
@@ -137,7 +139,7 @@ fn key_ranges() {
 }
 
 #[test]
-fn lists_are_filtered_sorted_and_cut() {
+fn range_results_are_filtered_sorted_and_limited() {
     let mut world = World::calm();
     for (key, value) in [("ce", "v"), ("cd", "w"), ("cc", "x"), ("cb", "y"), ("ca", "z")] {
         world.run(&Write::Put(put(key, value))).unwrap();
@@ -148,14 +150,14 @@ fn lists_are_filtered_sorted_and_cut() {
         (SortTarget::Key, ascend, 5, "ca cb cc cd ce 5"),
         (SortTarget::Key, ascend, 6, "ca cb cc cd ce 5"),
         (SortTarget::Key, descend, 2, "ce cd more 5"),
-        // Without an order one more than the limit is taken in key order, and only then sorted.
+        // Without a sort order, `limit + 1` keys are fetched in key order and only those are sorted.
         (SortTarget::Mod, none, 2, "cc cb more 5"),
         (SortTarget::Mod, none, 5, "ce cd cc cb ca 5"),
         (SortTarget::Mod, ascend, 2, "ce cd more 5"),
         (SortTarget::Mod, descend, 2, "ca cb more 5"),
         (SortTarget::Create, none, 2, "cc cb more 5"),
         (SortTarget::Create, descend, 0, "ca cb cc cd ce 5"),
-        // Equal ones stay in key order, whatever the direction.
+        // Ties stay in key order in both directions.
         (SortTarget::Version, none, 2, "ca cb more 5"),
         (SortTarget::Version, descend, 6, "ca cb cc cd ce 5"),
         (SortTarget::Value, none, 2, "cc cb more 5"),
@@ -177,7 +179,7 @@ fn lists_are_filtered_sorted_and_cut() {
     world.check_keys(filtered(0, -1, 0, 0), "5");
     world.check_keys(filtered(4, 0, 0, 4), "cc 5");
     world.check_keys(filtered(0, 0, 3, 3), "cd 5");
-    // With a filter all are fetched before they are sorted.
+    // With a filter, all keys are fetched before they are sorted.
     world.check_keys(by_mod(filtered(1, 0, 0, 0)), "ce cd more 5");
     world.check_keys(Range { count_only: true, ..filtered(0, -1, 0, 0) }, "5");
     world.check_keys(Range { count_only: true, ..range("cc", "") }, "1");
@@ -189,7 +191,7 @@ fn lists_are_filtered_sorted_and_cut() {
 }
 
 #[test]
-fn revisions_of_reads() {
+fn reads_reject_compacted_and_future_revisions() {
     let mut world = World::calm();
     for value in ["1", "2", "3", "4"] {
         world.run(&Write::Put(put("a", value))).unwrap();
@@ -212,14 +214,14 @@ fn revisions_of_reads() {
     for (revision, expected) in [(1, "Compacted"), (100, "FutureRevision")] {
         world.check_range(Range { revision, count_only: true, ..range("a", "b") }, expected);
     }
-    // A negative revision is "now" outside a transaction and checked inside one.
+    // A negative revision means the current one outside a transaction, but is checked inside one.
     world.check_txn(then([Op::Range(at("a", -1))]), "Compacted");
     world.check_txn(then([Op::Txn(then([Op::Range(at("a", -1))]))]), "Compacted");
     world.check_txn(then([Op::Range(at("a", 3))]), "txn@5 then [range@5 a=2 2.3.2 1]");
 }
 
 #[test]
-fn compactions() {
+fn compaction_must_advance_and_not_exceed_the_current_revision() {
     let mut world = World::calm();
     for value in ["1", "2", "3"] {
         world.run(&Write::Put(put("a", value))).unwrap();
@@ -246,14 +248,14 @@ fn compactions() {
 }
 
 #[test]
-fn what_fails_a_transaction_and_in_which_order() {
+fn transaction_fails_with_the_error_of_its_first_invalid_operation() {
     let mut world = World::calm();
     world.run(&Write::Put(put("a", ""))).unwrap();
     world.check(compact(2), "compact@2");
     let leased = Put { lease: MISSING_LEASE, ..put("k", "") };
     let kept = Put { ignore_value: true, ..put("missing", "") };
     let both = Put { lease: MISSING_LEASE, ..kept };
-    // A single put asks for the lease first, one in a transaction for the key.
+    // A standalone put checks the lease first. A put in a transaction checks the key first.
     world.check_put(both, "LeaseNotFound");
     world.check_txn(then([Op::Put(both)]), "KeyNotFound");
     let (early, late) = (Op::Range(at("a", 1)), Op::Range(at("a", 99)));
@@ -269,20 +271,20 @@ fn what_fails_a_transaction_and_in_which_order() {
         (nest(late.clone()), Op::Put(leased), "FutureRevision"),
         (Op::Put(leased), nest(late.clone()), "LeaseNotFound"),
         (Op::Put(put("k", "")), Op::Unset, "KeyNotFound"),
-        // A key created earlier in the same transaction does not count.
+        // A key that was created earlier in the same transaction does not satisfy `ignore_value`.
         (Op::Put(put("missing", "")), Op::Put(kept), "KeyNotFound"),
     ];
     for (first, second, expected) in rows {
         world.check_txn(then([first, second]), expected);
     }
     world.check_range(range("\0", "\0"), "range@2 a= 2.2.1 1");
-    // The branch that is not taken is not looked at.
+    // The branch that is not taken is not checked.
     let failure = vec![late, Op::Put(leased)];
     world.check_txn(Txn { failure, ..then([Op::Put(put("a", "1"))]) }, "txn@3 then [put@3]");
 }
 
 #[test]
-fn compares() {
+fn compares_select_the_same_branch_as_etcd() {
     use CompareResult::{Equal, Greater, Less, NotEqual, Unknown};
     use CompareTarget::{Create, Lease, Mod, Value, Version};
     let mut world = World::calm();
@@ -302,7 +304,7 @@ fn compares() {
         ("b", "", Unknown(9), Value(b"?"), true),
         ("b", "", Equal, CompareTarget::Unknown(9), true),
         ("b", "", Less, CompareTarget::Unknown(9), false),
-        // A missing key has zeroes and no value.
+        // For a missing key, numeric fields are zero and every value compare fails.
         ("x", "", Equal, Version(0), true),
         ("x", "", Equal, Create(0), true),
         ("x", "", Less, Mod(1), true),
@@ -310,7 +312,7 @@ fn compares() {
         ("x", "", Equal, Value(b""), false),
         ("x", "", NotEqual, Value(b"1"), false),
         ("x", "", Unknown(9), Value(b"1"), false),
-        // All keys of a range, or none at all.
+        // Every key in a range must satisfy the compare. An empty range behaves like a missing key.
         ("a", "c", Greater, Version(0), true),
         ("a", "c", Equal, Version(1), false),
         ("a", "\0", Less, Mod(5), true),
@@ -336,7 +338,7 @@ fn compares() {
 }
 
 #[test]
-fn revisions_inside_a_transaction() {
+fn operations_in_a_transaction_see_its_earlier_writes() {
     let mut world = World::calm();
     for key in ["b1", "b2"] {
         world.run(&Write::Put(put(key, ""))).unwrap();
@@ -368,20 +370,20 @@ fn revisions_inside_a_transaction() {
         then(ops),
         "txn@5 then [range@4 e1=1 4.4.1 1] [delete@5 1 e2=2 4.4.1] [range@5 0] [put@5 e1=1 4.4.1]",
     );
-    // The revision before the transaction stays readable in it, the one it makes is not.
+    // A transaction can read at the preceding revision, but cannot name the revision that it creates.
     let ops = [Op::DeleteRange(delete("e1", "")), Op::Range(at("e1", 5)), get("e1")];
     world.check_txn(then(ops), "txn@6 then [delete@6 1] [range@6 e1=9 4.5.2 1] [range@6 0]");
     world.check_txn(then([Op::Put(put("e1", "")), Op::Range(at("e1", 7))]), "FutureRevision");
-    // A transaction of nested ones that only read is proposed, and changes nothing.
+    // A transaction with only nested reads goes through the log but does not change the revision.
     world.check_txn(then([Op::Txn(then([get("e1")]))]), "txn@6 then [txn then [range@6 0]]");
     world.check_txn(then([Op::Txn(then([]))]), "txn@6 then [txn then]");
-    // A put and a delete that etcd's overlap check does not see are executed in order.
+    // A put and a delete that pass validation are executed in order.
     let ops = [Op::Put(put("p", "")), Op::DeleteRange(delete("a", "\0")), Op::Range(range("a", "\0"))];
     world.check_txn(then(ops), "txn@7 then [put@7] [delete@7 1] [range@7 0]");
 }
 
 #[test]
-fn alarms() {
+fn active_alarms_are_listed_and_reject_writes() {
     use AlarmAction::{Activate, Deactivate, Get};
     use AlarmKind::{Corrupt, NoSpace, None};
     let mut world = World::calm();
@@ -403,7 +405,7 @@ fn alarms() {
     let get = || Op::Range(range("x", ""));
     let nested = |txn| then([Op::Txn(txn)]);
     let either = || Txn { failure: vec![Op::Put(put("x", ""))], ..then([get()]) };
-    // Corrupt: everything that was proposed, before NoSpace.
+    // CORRUPT rejects every request that goes through the log here, and takes precedence over NOSPACE.
     world.check_put(put("x", ""), "Corrupt");
     world.check_delete(delete("x", ""), "Corrupt");
     world.check_txn(then([Op::DeleteRange(delete("x", ""))]), "Corrupt");
@@ -414,7 +416,7 @@ fn alarms() {
     world.check(alarm(Deactivate, 4, Corrupt), "alarm@1");
     world.check(alarm(Deactivate, 3, Corrupt), "alarm@1 3:Corrupt");
     world.check(alarm(Deactivate, 3, Corrupt), "alarm@1");
-    // NoSpace: what could grow, in either branch, before the request's own errors.
+    // NOSPACE rejects requests with a put in either branch, before the request's own errors are checked.
     world.check_put(put("x", ""), "NoSpace");
     world.check_put(Put { ignore_value: true, ..put("x", "") }, "NoSpace");
     world.check_txn(either(), "NoSpace");
@@ -429,7 +431,7 @@ fn alarms() {
 }
 
 #[test]
-fn read_only_and_serializable_transactions() {
+fn transactions_are_classified_as_read_only_and_serializable() {
     let get = |serializable| Op::Range(Range { serializable, ..range("a", "") });
     let failing = |failure| Txn { failure, ..then([get(true)]) };
     let rows = [
@@ -448,7 +450,7 @@ fn read_only_and_serializable_transactions() {
 }
 
 #[test]
-fn many_keys_in_one_command() {
+fn command_on_many_keys_is_applied_in_slices() {
     let mut world = World::new(1, 7, 3, 0);
     let keys: Vec<String> = (0..1500).map(|n| format!("k{n:04}")).collect();
     for key in &keys {
@@ -468,14 +470,14 @@ fn many_keys_in_one_command() {
         ]),
         "txn@1502 then [put@1502] [range@1502 1501] [delete@1502 1000] [range@1502 501] [delete@1502 501]",
     );
-    assert!(world.stops - before > 400, "{} stops", world.stops - before);
+    assert!(world.stops - before > 400, "only {} slices ended early", world.stops - before);
     world.check_range(Range { revision: 1501, count_only: true, ..range("k", "l") }, "range@1502 1500");
-    // Tombstones are passed in slices too.
+    // Skipping tombstones is also done in slices.
     world.check_delete(delete("k", "\0"), "delete@1502 0");
 }
 
 #[test]
-fn a_long_list_of_a_transaction_sees_nothing_the_transaction_wrote_after_it() {
+fn large_range_in_a_transaction_does_not_see_its_later_writes() {
     let mut world = World::calm();
     let keys: Vec<String> = (0..50).map(|n| format!("k{n:02}")).collect();
     for key in &keys {
@@ -498,17 +500,18 @@ fn a_long_list_of_a_transaction_sees_nothing_the_transaction_wrote_after_it() {
 }
 
 #[test]
-fn an_entry_that_is_no_command_is_damage() {
+fn undecodable_entry_is_reported_as_corruption() {
     let mut world = World::calm();
     assert!(Applying::new(Bytes::from_static(b"short")).is_err());
     let mut begun = Applying::new(Bytes::from_static(b"\x63\x01\0\0 request id")).unwrap();
     let damaged = begun.advance(&mut world.store, &mut Budget(1)).unwrap_err();
-    assert!(matches!(&damaged, Cold::Damaged(what) if what.contains("not decodable")), "{damaged:?}");
+    assert!(matches!(&damaged, Cold::Damaged(what) if what.contains("cannot decode")), "{damaged:?}");
 }
 
-/// Found by review: each put to a lease looked at all its keys, and a turn took as many of them as if they looked at none.
+/// Authorizing a put with a lease visits every key of that lease. If this work were not charged, one
+/// event-loop iteration could apply an unbounded amount of it.
 #[test]
-fn rights_over_the_keys_of_a_lease_cost_the_turn() {
+fn authorizing_the_keys_of_a_lease_is_charged_to_the_budget() {
     let (mut world, lease) = (World::calm(), LeaseId(7));
     world.run(&Write::LeaseGrant(LeaseGrant { id: lease, ttl: 60 })).unwrap();
     for n in 0..100 {

@@ -1,5 +1,5 @@
-//! What recovery leaves unread, and that it cannot matter: long blocks and segments, so that there is much to
-//! leave out.
+//! Tests that recovery skips the parts of the WAL that the checkpoint contains, and that skipping them does
+//! not change the result. Blocks and segments are large here, so that there is plenty to skip.
 
 use bytes::Bytes;
 use engine::disk::mem::MemDisk;
@@ -12,7 +12,7 @@ use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Recovered, 
 
 const IDENTITY: Identity = Identity { cluster: 0xc1, member: 0x3e };
 
-/// Makes each block long enough to be leapt over.
+/// The entry size, which makes each block large enough for the scan to skip it without readahead.
 const ENTRY_BYTES: usize = 200 << 10;
 
 fn config() -> Config {
@@ -46,8 +46,8 @@ fn run(writer: &mut Writer, disk: &mut MemDisk) {
     }
 }
 
-/// 66 entries in blocks of their own, in seven segments; two of them share their blocks with configurations.
-/// Stopped in order.
+/// Returns a gracefully closed WAL of seven segments with 66 entries, one per block. Two of the blocks also
+/// contain a configuration.
 fn stopped_log() -> MemDisk {
     let mut disk = MemDisk::new();
     let (mut writer, _) = start(&mut disk, 0, 1);
@@ -67,7 +67,7 @@ fn stopped_log() -> MemDisk {
 const LAST: u64 = 66;
 const CONF_AT: u64 = 63;
 
-/// File, offset and header of each block behind a segment's head.
+/// Returns the file, offset and header of every block except head blocks.
 fn blocks(disk: &mut MemDisk) -> Vec<(FileName, u64, Header)> {
     let mut found = Vec::new();
     for (file, len) in disk.list().unwrap() {
@@ -84,7 +84,7 @@ fn blocks(disk: &mut MemDisk) -> Vec<(FileName, u64, Header)> {
     found
 }
 
-/// A disk that remembers what was read.
+/// A disk that records the file, offset and length of every read.
 struct Watched<'a> {
     disk: &'a mut MemDisk,
     reads: Vec<(FileName, u64, usize)>,
@@ -104,11 +104,11 @@ impl Disk for Watched<'_> {
 }
 
 #[test]
-fn what_the_index_holds_is_not_read() {
+fn checkpointed_blocks_are_not_read() {
     let mut disk = stopped_log();
     let blocks = blocks(&mut disk);
     let last_file = blocks.last().unwrap().0;
-    // Every body rots but those that nothing vouches for, and the one that holds a configuration.
+    // Corrupt every block body except the last two and the one that holds the latest configuration.
     for (file, at, header) in &blocks {
         if header.number + 1 < blocks.last().unwrap().2.number && header.last_index != CONF_AT {
             disk.flip_bit(*file, at + 200, 1);
@@ -122,17 +122,18 @@ fn what_the_index_holds_is_not_read() {
     assert_eq!(recovered.conf_state.unwrap(), format!("voters as of {CONF_AT}"));
     let outside = reads.iter().filter(|(file, ..)| *file != last_file);
     assert!(outside.clone().all(|&(_, _, len)| len <= 4096), "{reads:?}");
-    // Headers leapt to, a piece behind the head and one behind the short last block, and three bodies.
+    // The expected reads are the headers of the skipped blocks, one readahead after the head block, one after
+    // the short last block, and three bodies.
     let bytes: usize = reads.iter().map(|&(_, _, len)| len).sum();
     assert!(bytes < (2 << 20) + 4 * ENTRY_BYTES, "{bytes} bytes: {reads:?}");
 }
 
 #[test]
-fn rot_counts_above_the_applied_entry_and_nowhere_else() {
+fn corrupt_body_is_an_error_only_above_the_applied_entry() {
     let disk = stopped_log();
     let blocks = blocks(&mut disk.clone());
     let sealed = &blocks[..blocks.len() - 1];
-    // In the middle of a segment, at its first and at its last entry.
+    // The applied entry ranges over the first, last and middle entries of a segment.
     for applied_index in [27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37] {
         for (file, at, header) in sealed.iter().filter(|(.., header)| header.last_index.abs_diff(32) < 12) {
             let mut rotten = disk.clone();
@@ -144,7 +145,7 @@ fn rot_counts_above_the_applied_entry_and_nowhere_else() {
                     let expected: Vec<Entry> = (applied_index + 1..=LAST).map(entry).collect();
                     assert!(recovered.entries == expected && recovered.clean, "{context}");
                 }
-                Err(RecoverError::Damaged { file: f, offset, index, .. }) => {
+                Err(RecoverError::Corrupt { file: f, offset, index, .. }) => {
                     assert_eq!((f, offset, index), (*file, *at, header.first_index), "{context}");
                     assert!(header.last_index > applied_index, "{context}");
                 }
@@ -155,7 +156,7 @@ fn rot_counts_above_the_applied_entry_and_nowhere_else() {
 }
 
 #[test]
-fn a_rotten_header_below_the_applied_entry_costs_the_prefix_only() {
+fn corrupt_header_below_the_applied_entry_drops_only_the_earlier_blocks() {
     let disk = stopped_log();
     let blocks = blocks(&mut disk.clone());
     let last_file = blocks.last().unwrap().0;
@@ -165,8 +166,8 @@ fn a_rotten_header_below_the_applied_entry_costs_the_prefix_only() {
         rotten.flip_bit(file, at + 50, 3);
         let recovered = recover(&mut rotten, IDENTITY, applied(65), Voters::Single).unwrap();
         assert_eq!((recovered.entries, recovered.standing), (vec![entry(LAST)], Standing::Sound));
-        // A segment that is left out whole may rot unnoticed; the operator's check sees it.
-        let noticed = recovered.warnings.iter().any(|warning| warning.contains("is damaged at offset"));
+        // Recovery does not notice corruption in a segment that it skips entirely, but `inspect::check` does.
+        let noticed = recovered.warnings.iter().any(|warning| warning.contains("is corrupt at offset"));
         assert_eq!((noticed, recovered.clean), (file == last_file, file != last_file), "entry {index}");
         let report = inspect::check(&mut rotten, 0).unwrap();
         assert!(matches!(report.verdict, Verdict::Damaged { .. }), "{report}");
@@ -174,18 +175,18 @@ fn a_rotten_header_below_the_applied_entry_costs_the_prefix_only() {
 }
 
 #[test]
-fn a_configuration_that_rots_below_the_applied_entry_is_noticed() {
+fn corrupt_configuration_below_the_applied_entry_is_detected() {
     let mut disk = stopped_log();
     let (file, at, _) =
         blocks(&mut disk).into_iter().find(|(.., header)| header.last_index == CONF_AT).unwrap();
     disk.flip_bit(file, at + 200, 1);
     let recovered = recover(&mut disk, IDENTITY, applied(LAST), Voters::Single).unwrap();
     assert_eq!((recovered.conf_state, recovered.entries.len()), (None, 0));
-    assert!(recovered.warnings[0].contains("is damaged at offset"), "{:?}", recovered.warnings);
+    assert!(recovered.warnings[0].contains("is corrupt at offset"), "{:?}", recovered.warnings);
 }
 
 #[test]
-fn another_members_index_is_still_seen() {
+fn checkpoint_of_another_member_is_detected() {
     let mut disk = stopped_log();
     for index in [20, 45, LAST] {
         let other = EntryId { index, term: 2 };
@@ -195,7 +196,7 @@ fn another_members_index_is_still_seen() {
 }
 
 #[test]
-fn every_applied_entry_leads_to_the_same_log() {
+fn recovery_finds_the_same_log_for_every_applied_entry() {
     let mut disk = stopped_log();
     for index in 0..=LAST {
         let recovered = recover(&mut disk, IDENTITY, applied(index), Voters::Single).unwrap();
@@ -207,10 +208,10 @@ fn every_applied_entry_leads_to_the_same_log() {
     }
 }
 
-/// A segment that is made ready has the head of its former life. It must not pass for the newest one when all that are
-/// newer are gone: the entries behind those were acknowledged.
+/// A recycled segment still has its old head block. If all newer head blocks are lost, recovery must not take
+/// that one for the newest, because the entries after the lost ones were acknowledged.
 #[test]
-fn a_stale_head_does_not_stand_for_heads_that_are_gone() {
+fn stale_head_block_does_not_hide_lost_head_blocks() {
     let mut disk = MemDisk::new();
     let (mut writer, _) = start(&mut disk, 0, 1);
     for index in 1..=LAST {
@@ -221,8 +222,9 @@ fn a_stale_head_does_not_stand_for_heads_that_are_gone() {
     let mut logs = disk.list().unwrap();
     logs.retain(|(file, _)| matches!(file, FileName::Log(_)));
     let (ready, _) = logs.pop().unwrap();
-    let first_block = |file| Header::decode(disk.content(file).unwrap()).expect("its head is sound").0.number;
-    assert!(first_block(ready) < first_block(logs[0].0), "{ready} is not the one made ready");
+    let first_block =
+        |file| Header::decode(disk.content(file).unwrap()).expect("the head block is intact").0.number;
+    assert!(first_block(ready) < first_block(logs[0].0), "{ready} is not a recycled segment");
     assert!(logs[0].0 > FileName::Log(2) && logs.len() > 2, "{logs:?}");
     for (file, len) in logs {
         disk.flip_bit(file, 50, 0);
@@ -236,17 +238,17 @@ fn a_stale_head_does_not_stand_for_heads_that_are_gone() {
     );
 }
 
-/// Segments come round again with stale heads and blocks, starts follow each other, and either checkpoint may
-/// be the one that opens.
+/// Crashes and restarts repeatedly while segments with stale blocks are recycled, and verifies after each
+/// crash that recovery succeeds from both checkpoints.
 #[test]
-fn many_lives_with_either_checkpoint() {
+fn recovery_succeeds_from_either_checkpoint_after_repeated_crashes() {
     for seed in 0..2 {
         let mut pcg = Pcg::new(seed);
         let mut disk = MemDisk::new();
         let (mut last, mut checkpoints) = (0, [0, 0]);
         for life in 0..8 {
             let (mut writer, recovered) = start(&mut disk, checkpoints[1], seed << 8 | life);
-            assert!(recovered.last().index >= last, "seed {seed} life {life}: {:?}", recovered.warnings);
+            assert!(recovered.last().index >= last, "seed {seed} run {life}: {:?}", recovered.warnings);
             last = recovered.last().index;
             for index in last + 1..=last + 10 + pcg.below(30) {
                 writer.push_entries(index, &[entry(index)]);
@@ -272,11 +274,11 @@ fn many_lives_with_either_checkpoint() {
             for checkpoint in checkpoints {
                 let mut copy = disk.clone();
                 let recovered = recover(&mut copy, IDENTITY, applied(checkpoint), Voters::Single)
-                    .unwrap_or_else(|error| panic!("seed {seed} life {life} from {checkpoint}: {error}"));
+                    .unwrap_or_else(|error| panic!("seed {seed} run {life} from {checkpoint}: {error}"));
                 let found = recovered.entries.iter().all(|found| *found == entry(found.index));
-                assert!(found && recovered.last().index >= last, "seed {seed} life {life} from {checkpoint}");
-                let damaged = recovered.warnings.iter().any(|warning| warning.contains("damaged"));
-                assert!(!damaged, "seed {seed} life {life}: {:?}", recovered.warnings);
+                assert!(found && recovered.last().index >= last, "seed {seed} run {life} from {checkpoint}");
+                let damaged = recovered.warnings.iter().any(|warning| warning.contains("corrupt"));
+                assert!(!damaged, "seed {seed} run {life}: {:?}", recovered.warnings);
             }
         }
     }

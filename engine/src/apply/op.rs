@@ -1,4 +1,4 @@
-//! One range, put or delete of a transaction, or a put or delete on its own.
+//! Executes one range, put or delete, either as a standalone write or as part of a transaction.
 
 use std::collections::VecDeque;
 
@@ -13,47 +13,64 @@ use crate::request::{DeleteRange, Op, RangeEnd};
 use crate::response::{DeleteAnswer, KvList, OpAnswer, PutAnswer};
 use crate::types::Seq;
 
-/// Keys a delete looks up before it deletes them: the tree cannot be changed under a scan.
+/// Maximum number of keys that a range delete collects before deleting them. It works in batches because the
+/// index cannot be modified during a scan.
 const DELETE_BATCH: usize = 256;
 
-/// An operation under way.
+/// The resumable state of one operation.
 #[derive(Debug)]
 pub enum Step {
-    /// A read of several keys.
+    /// A read of a key range.
     Range(Box<RangeTask>),
-    /// Anything about one key.
+    /// An operation on a single key, which completes in one step and needs no state.
     AtOnce,
-    /// A delete of several keys.
+    /// A delete of a key range.
     Delete(Box<Deleting>),
 }
 
-/// A delete of several keys under way.
+/// The resumable state of a delete of a key range.
 #[derive(Debug, Default)]
 pub struct Deleting {
-    /// Keys found and not yet deleted.
+    /// Keys that have been collected but not yet deleted.
     batch: VecDeque<(Vec<u8>, KeyEntry)>,
-    /// The last key passed.
+    /// The last key that the scan visited.
     after: Option<Vec<u8>>,
-    /// No more keys will be found.
+    /// Whether the scan has reached the end of the range.
     exhausted: bool,
     deleted: i64,
     prev: KvList,
 }
 
 impl Step {
-    /// Begins an operation that was checked.
+    /// Starts an operation that has passed the checks in [`txn`](super::txn).
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a page or record must be loaded first.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `op` reads a compacted or future revision.
     pub fn new<W: WritePages>(store: &Store<W>, op: &Op<'_>) -> Result<Step, Cold> {
         Ok(match op {
             Op::Range(range) if !range::is_single(range) => {
                 let task = RangeTask::new(&store.building(), range)?;
-                Step::Range(Box::new(task.expect("the revision was checked")))
+                Step::Range(Box::new(task.expect("the revision was validated before execution")))
             }
             Op::DeleteRange(delete) if delete.keys.end != RangeEnd::Single => Step::Delete(Box::default()),
             _ => Step::AtOnce,
         })
     }
 
-    /// Goes on with `op`, the one it was begun with.
+    /// Continues the operation until it completes or `budget` is exhausted.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if a page or record must be loaded first; call again once it is loaded.
+    ///
+    /// # Panics
+    ///
+    /// May panic if `op` is not the operation that was passed to [`OpTask::new`], or has not been checked.
     pub fn advance<W: WritePages>(
         &mut self,
         store: &mut Store<W>,
@@ -67,7 +84,7 @@ impl Step {
             (Step::AtOnce, _) if !budget.spend() => return Ok(Progress::More),
             (Step::AtOnce, Op::Range(range)) => {
                 let answer = range::read_one(&store.building(), range)?;
-                OpAnswer::Range(answer.expect("the revision was checked"))
+                OpAnswer::Range(answer.expect("the revision was validated before execution"))
             }
             (Step::AtOnce, Op::Put(put)) => {
                 let prev = store.put(put)?;
@@ -84,7 +101,7 @@ impl Step {
                 let (deleted, prev) = (deleting.deleted, std::mem::take(&mut deleting.prev));
                 OpAnswer::DeleteRange(DeleteAnswer { revision: store.seen_revision(), deleted, prev })
             }
-            (step, op) => unreachable!("{step:?} was not begun with {op:?}"),
+            (step, op) => unreachable!("{step:?} was not created for {op:?}"),
         }))
     }
 }
@@ -104,7 +121,7 @@ fn delete_one<W: WritePages>(store: &mut Store<W>, delete: &DeleteRange<'_>) -> 
 }
 
 impl Deleting {
-    /// True when all keys are deleted.
+    /// Continues the delete. Returns true once all keys in the range have been deleted.
     fn advance<W: WritePages>(
         &mut self,
         store: &mut Store<W>,
@@ -133,7 +150,7 @@ impl Deleting {
         }
     }
 
-    /// Looks for keys to delete; tombstones cost as much to pass.
+    /// Collects the next batch of keys to delete. A tombstone costs as much budget as a live key.
     fn find<W: WritePages>(
         &mut self,
         store: &Store<W>,
@@ -163,7 +180,7 @@ impl Deleting {
 }
 
 impl KvList {
-    /// Adds a record whose KeyValue has `wire_len` bytes.
+    /// Appends a record whose encoded `KeyValue` message is `wire_len` bytes long.
     pub fn push(&mut self, seq: Seq, wire_len: u32) {
         self.seqs.push(seq);
         self.encoded_len += wire::message_field_len(wire_len as usize) as u64;

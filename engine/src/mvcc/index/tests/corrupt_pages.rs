@@ -1,4 +1,4 @@
-//! Pages that are any bytes: errors, never a panic, never an endless walk.
+//! Tests that corrupt pages cause errors, and never a panic or an infinite loop.
 
 use proptest::prelude::*;
 
@@ -7,7 +7,7 @@ use super::{Cursor, Error, From, Root, check, count, get, key_of, put, remove, v
 use crate::mvcc::index::layout::{FORMAT, FORMAT_VERSION, INNER, KIND, LEAF};
 use crate::pager::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
 
-/// A tree of at least three levels, published.
+/// Builds and publishes a tree of at least three levels.
 fn tree() -> (TestPages, Root) {
     let (mut pages, mut root) = (TestPages::new(), Root::EMPTY);
     for n in 0..if cfg!(miri) { 60 } else { 700 } {
@@ -17,7 +17,7 @@ fn tree() -> (TestPages, Root) {
     (pages, root)
 }
 
-/// Calls everything that reads, then everything that writes, and does not care what comes out.
+/// Runs every kind of read and then every kind of write, and ignores the results.
 fn exercise(pages: &mut TestPages, root: Root) {
     let _ = check(pages, &root, |_, _| {});
     let keys: Vec<_> = (0..40).map(|n| key_of(n * 17)).collect();
@@ -34,7 +34,7 @@ fn exercise(pages: &mut TestPages, root: Root) {
     }
     let mut root = root;
     for (n, key) in keys.iter().enumerate() {
-        // A batch that met damage is never published.
+        // A batch must be abandoned after a corruption error, so stop here.
         if let Err(Error::Damaged { .. }) = put(pages, &mut root, key, &value_of(n * 7), true) {
             return;
         }
@@ -50,7 +50,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(miri) { 2 } else { 150 }))]
 
     #[test]
-    fn a_page_with_some_bytes_changed(
+    fn changed_bytes_in_a_page_cause_no_panic(
         page in 0.0..1.0f64,
         changes in proptest::collection::vec((PAGE_HEADER..PAGE_SIZE, any::<u8>()), 0..6),
         fields in proptest::collection::vec((KIND..KIND + 100, any::<u8>()), 1..4),
@@ -62,7 +62,7 @@ proptest! {
     }
 
     #[test]
-    fn the_root_and_a_leaf_are_noise(
+    fn random_root_and_leaf_contents_cause_no_panic(
         seed in any::<u64>(),
         kinds in proptest::array::uniform2(prop_oneof![Just(LEAF), Just(INNER)]),
         count in 0..64u8,
@@ -73,7 +73,8 @@ proptest! {
             pages.damage(no, |page| {
                 page[PAGE_HEADER..].fill_with(|| random.next() as u8);
                 (page[KIND], page[FORMAT]) = (kind, FORMAT_VERSION);
-                // Count, heap and prefix such that the page as a whole passes: what counts is behind them.
+                // Set the count, heap and prefix length so that the header is valid and the random entries
+                // are reached.
                 page[FORMAT + 1..FORMAT + 9].copy_from_slice(&[count, 0, 0, 4, 0, 0, 3, 0]);
             });
             exercise(&mut pages, root);
@@ -81,11 +82,11 @@ proptest! {
     }
 
     #[test]
-    fn a_child_that_is_any_page(from in 0.0..1.0f64, to in 0.0..1.1f64) {
+    fn redirected_child_pointers_cause_no_panic(from in 0.0..1.0f64, to in 0.0..1.1f64) {
         let (mut pages, root) = tree();
         let at = |part: f64| 2 + (part * (pages.in_use() as f64)) as u32;
         let (from, to) = (PageNo(at(from)), at(to));
-        // Some number of a page in the page, which may be a child's, becomes another.
+        // Replace values that look like page numbers, which may be child pointers, with another page number.
         pages.damage(from, |page| {
             for at in PAGE_HEADER..PAGE_SIZE - 4 {
                 if page[at + 1..at + 4] == [0; 3] && page[at] > 1 && at % 3 == 0 {
@@ -98,7 +99,7 @@ proptest! {
 }
 
 #[test]
-fn a_root_below_itself_is_damage() {
+fn root_with_excessive_height_is_reported_as_corruption() {
     let (mut pages, root) = tree();
     let root = Root { height: root.height + 20, ..root };
     for key in [&b"a"[..], b"/registry"] {

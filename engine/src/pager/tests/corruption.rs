@@ -1,4 +1,5 @@
-//! Rot, foreign formats, and the file of format 1 that every later version must open.
+//! Tests of corrupt, truncated and unsupported index files, and of the format 1 fixture that every later
+//! version must be able to open.
 
 use super::disk::MemDisk;
 use super::toy::{LIMITS, build, change, children, load_values, open_toy};
@@ -7,7 +8,7 @@ use crate::pager::layout::{FORMAT, Flaw};
 use crate::pager::page::{PAGE_SIZE, PageNo};
 use crate::pager::{Loader, MapError, TAG_WORDS, open};
 
-/// A disk with `generations` checkpoints; the one of generation `g` holds `[g, 1, 2]`.
+/// Returns a disk with `generations` checkpoints. The tree of generation `g` contains `[g, 1, 2]`.
 fn disk_with(generations: u64) -> MemDisk {
     let mut disk = MemDisk::default();
     let mut writer = open_toy(&mut disk).writer;
@@ -23,7 +24,7 @@ fn disk_with(generations: u64) -> MemDisk {
 }
 
 #[test]
-fn both_metas_open_after_any_number_of_checkpoints() {
+fn both_checkpoints_open_after_any_number_of_checkpoints() {
     for generations in 1..=9 {
         let mut disk = disk_with(generations);
         let mut opened = open_toy(&mut disk);
@@ -34,7 +35,7 @@ fn both_metas_open_after_any_number_of_checkpoints() {
         disk.file.as_mut().unwrap()[newest + 100] ^= 1;
         let mut opened = open_toy(&mut disk);
         assert_eq!(opened.generation, generations - 1);
-        assert!(matches!(opened.passed_over, Some(MapError::Damaged { flaw: Flaw::Checksum, .. })));
+        assert!(matches!(opened.passed_over, Some(MapError::Damaged { reason: Flaw::Checksum, .. })));
         if generations > 1 {
             assert_eq!(load_values(&mut disk, &mut opened.writer), [generations - 1, 1, 2]);
         }
@@ -42,7 +43,7 @@ fn both_metas_open_after_any_number_of_checkpoints() {
 }
 
 #[test]
-fn going_on_from_the_older_checkpoint_is_as_safe() {
+fn checkpoint_after_falling_back_to_the_older_one_is_crash_safe() {
     let mut disk = disk_with(4);
     disk.file.as_mut().unwrap()[100] ^= 1;
     let mut writer = open_toy(&mut disk).writer;
@@ -64,7 +65,7 @@ fn going_on_from_the_older_checkpoint_is_as_safe() {
 }
 
 #[test]
-fn a_flipped_bit_of_a_page_is_found_when_it_is_brought_in_and_named() {
+fn corrupt_page_is_detected_on_load_and_named_in_the_error() {
     let disk = disk_with(1);
     let mut writer = open_toy(&mut disk.clone()).writer;
     load_values(&mut disk.clone(), &mut writer);
@@ -75,14 +76,14 @@ fn a_flipped_bit_of_a_page_is_found_when_it_is_brought_in_and_named() {
         disk.file.as_mut().unwrap()[leaf.0 as usize * PAGE_SIZE + at] ^= 0x10;
         let mut writer = open_toy(&mut disk).writer;
         let error = Loader::new().load(&mut writer, &mut disk, leaf).unwrap_err();
-        assert_eq!(error, MapError::Damaged { page: leaf, flaw: Flaw::Checksum });
+        assert_eq!(error, MapError::Damaged { page: leaf, reason: Flaw::Checksum });
         let offset = leaf.0 as usize * PAGE_SIZE;
-        let text = format!("index.db is damaged at page {}, offset {offset}: checksum mismatch", leaf.0);
+        let text = format!("index.db is corrupt at page {}, offset {offset}: checksum mismatch", leaf.0);
         assert_eq!(error.to_string(), text);
     }
 }
 
-/// The bitmap page of generation 2.
+/// Finds the bitmap page of generation 2, by corrupting pages until opening falls back to generation 1.
 fn newest_bitmap(disk: &MemDisk) -> PageNo {
     let bitmap = (2..12).map(PageNo).find(|no| {
         let mut disk = disk.clone();
@@ -93,17 +94,17 @@ fn newest_bitmap(disk: &MemDisk) -> PageNo {
 }
 
 #[test]
-fn a_damaged_bitmap_of_the_newest_checkpoint_leaves_the_older_one() {
+fn corrupt_bitmap_causes_a_fallback_to_the_older_checkpoint() {
     let mut disk = disk_with(2);
     let bitmap = newest_bitmap(&disk);
     disk.file.as_mut().unwrap()[bitmap.0 as usize * PAGE_SIZE] ^= 1;
     let mut opened = open_toy(&mut disk);
-    assert_eq!(opened.passed_over, Some(MapError::Damaged { page: bitmap, flaw: Flaw::Checksum }));
+    assert_eq!(opened.passed_over, Some(MapError::Damaged { page: bitmap, reason: Flaw::Checksum }));
     assert_eq!(load_values(&mut disk, &mut opened.writer), [1, 1, 2]);
 }
 
-/// Goes on from what is there, changes it, and writes a checkpoint up to its last sync; then the power fails, and of
-/// the meta page the sectors that `keep` names arrive.
+/// Opens the index, changes one value, and writes a checkpoint up to its final sync. Returns the disk after a
+/// power failure at that point, in which the meta page sectors selected by `keep` were written.
 fn go_on_until_the_last_sync(
     disk: &mut MemDisk,
     change_to: u64,
@@ -129,24 +130,25 @@ fn go_on_until_the_last_sync(
     disk.power_cut(|| sector.next().is_some_and(&keep))
 }
 
-/// Seed 208 of the simulator: the first cut left all of a meta page but one sector, and the second one, a checkpoint
-/// later, just that sector. It was sound then, and its pages were others by now.
+/// Regression test for simulator seed 208. One power failure left a meta page with one sector missing, and a
+/// second one, during the next checkpoint, wrote only that sector. The result was a valid meta page that
+/// referred to pages that had since been reused.
 #[test]
-fn what_is_left_of_a_torn_meta_page_is_not_completed_by_the_next_one() {
+fn torn_meta_page_is_not_completed_by_a_later_torn_write() {
     const SECTOR: usize = 512;
     let payload = [7; 1000];
     for lost in 0..PAGE_SIZE / SECTOR {
         let mut disk = go_on_until_the_last_sync(&mut disk_with(1), 50, &payload, |sector| sector != lost);
         let mut disk = go_on_until_the_last_sync(&mut disk, 60, &payload, |sector| sector == lost);
         let mut opened = open_toy(&mut disk);
-        // A sector of zeroes is not missed: then the first of the two is there whole.
+        // If the lost sector contains only zeroes, the first meta page is complete without it.
         let expected = if opened.generation == 1 { [1, 1, 2] } else { [1, 50, 2] };
         assert_eq!(load_values(&mut disk, &mut opened.writer), expected, "without sector {lost}");
     }
 }
 
 #[test]
-fn a_checkpoint_whose_bitmap_was_damaged_does_not_come_back() {
+fn checkpoint_rejected_for_a_corrupt_bitmap_stays_rejected() {
     let mut disk = disk_with(2);
     let bitmap = newest_bitmap(&disk);
     disk.file.as_mut().unwrap()[bitmap.0 as usize * PAGE_SIZE] ^= 1;
@@ -156,17 +158,17 @@ fn a_checkpoint_whose_bitmap_was_damaged_does_not_come_back() {
 }
 
 #[test]
-fn without_a_sound_meta_page_nothing_opens() {
+fn open_fails_without_an_intact_meta_page() {
     let mut disk = disk_with(3);
     for at in [5, PAGE_SIZE + 5] {
         disk.file.as_mut().unwrap()[at] ^= 1;
     }
     let error = open(&mut disk, None, LIMITS).unwrap_err();
-    assert_eq!(error, MapError::Damaged { page: PageNo(1), flaw: Flaw::Checksum });
+    assert_eq!(error, MapError::Damaged { page: PageNo(1), reason: Flaw::Checksum });
 }
 
 #[test]
-fn a_creation_that_was_cut_short_starts_over() {
+fn interrupted_creation_is_restarted() {
     for (file, generation) in [(vec![0; 2 * PAGE_SIZE], 0), (vec![], 0), (vec![0; 100], 0)] {
         let mut disk = MemDisk::with_file(file);
         assert_eq!(open_toy(&mut disk).generation, generation);
@@ -175,17 +177,17 @@ fn a_creation_that_was_cut_short_starts_over() {
 }
 
 #[test]
-fn a_file_that_was_cut_is_damaged() {
+fn truncated_file_causes_a_fallback_to_the_older_checkpoint() {
     let mut disk = disk_with(1);
     let file = disk.file.as_mut().unwrap();
     file.truncate(file.len() - 1);
     let opened = open_toy(&mut disk);
     assert_eq!(opened.generation, 0, "the older checkpoint, which has no pages, still opens");
-    assert!(matches!(opened.passed_over, Some(MapError::Damaged { flaw: Flaw::Unwritten, .. })));
+    assert!(matches!(opened.passed_over, Some(MapError::Damaged { reason: Flaw::Unwritten, .. })));
 }
 
 #[test]
-fn a_file_beyond_the_limits_is_refused() {
+fn file_that_exceeds_the_limits_is_rejected() {
     let mut disk = disk_with(3);
     let limits = crate::pager::Limits { page_count_max: 4, ..LIMITS };
     let error = open(&mut disk, None, limits).unwrap_err();
@@ -193,7 +195,7 @@ fn a_file_beyond_the_limits_is_refused() {
 }
 
 #[test]
-fn a_failed_write_or_sync_is_final() {
+fn checkpoint_stops_after_a_failed_write() {
     let mut disk = MemDisk::default();
     let mut writer = open_toy(&mut disk).writer;
     let root = build(&mut writer, &[1]);
@@ -206,10 +208,10 @@ fn a_failed_write_or_sync_is_final() {
     assert!(checkpoint.poll().is_none() && !checkpoint.is_durable());
 }
 
-/// The file was written by `disk_with(3)` of the first version of this code, and stays as it is.
+/// The fixture was written by `disk_with(3)` with the first version of the format. It must never be changed.
 #[cfg(not(miri))]
 #[test]
-fn the_file_of_format_1_opens() {
+fn format_1_fixture_opens() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/index-v1/index.db");
     let mut disk = MemDisk::with_file(std::fs::read(path).unwrap());
     let mut opened = open_toy(&mut disk);
@@ -218,7 +220,7 @@ fn the_file_of_format_1_opens() {
 }
 
 #[test]
-fn another_format_is_refused_in_a_sentence() {
+fn unsupported_format_is_rejected_with_a_clear_error() {
     let mut disk = disk_with(2);
     let file = disk.file.as_mut().unwrap();
     file[12..16].copy_from_slice(&99u32.to_le_bytes());
@@ -226,6 +228,7 @@ fn another_format_is_refused_in_a_sentence() {
     file[..4].copy_from_slice(&crc.to_le_bytes());
     let error = open(&mut disk, None, LIMITS).unwrap_err();
     assert_eq!(error, MapError::Format { found: 99 });
-    let text = "index.db has format 99; this version of kontiki reads and writes format 1";
+    let text = "index.db has format 99, but this version of Kontiki supports only format 1; \
+                use the version that wrote it";
     assert_eq!((error.to_string(), FORMAT), (text.to_string(), 1));
 }

@@ -1,0 +1,594 @@
+//! The WAL writer: a state machine that batches frames into blocks (group commit) and performs no I/O.
+//!
+//! The caller labels each push with a *position*, a number of its own choosing that never decreases. The
+//! writer reports durability in terms of these positions. An entry passes through four steps:
+//!
+//! 1. [`Writer::push_entries`] encodes it into the open block.
+//! 2. [`Writer::poll`] closes the block and returns its write operation, as soon as the batching rules allow.
+//! 3. [`Writer::on_completed`] receives the completion of the write and, in fdatasync mode, of the sync that
+//!    follows.
+//! 4. [`Writer::durable`] advances to the entry's position once its block and all earlier blocks have
+//!    completed.
+//!
+//! Batching uses no timer. If no block is in flight, a block is submitted immediately. If some are in flight,
+//! it is submitted when [`Config::batch_bytes`] are queued (16 KiB by default), or when an event-loop
+//! iteration brought no new proposal. If the maximum number is in flight, frames accumulate. Head blocks and
+//! idle seals are *auxiliary* blocks that do not count as in flight.
+//!
+//! After a failed operation, the writer acknowledges nothing more. It is unknown what the kernel did with the
+//! data, and a retry could report success for data that was dropped (PostgreSQL's "fsyncgate").
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use bytes::{Bytes, BytesMut};
+
+use super::block::{Block, aligned_buffer};
+use super::config::{Config, Mode};
+use super::frame;
+use super::layout::{CONF_STATE_BYTES_MAX, FRAME_BYTES, HEADER_BYTES, flags, padded};
+use super::segment::Space;
+use super::tail::Tail;
+use super::{Entry, EntryId, HardState};
+use crate::disk::{DiskError, Durability, FileName, Op, Outcome, Owner, Token};
+use crate::seeded::{self, Bug};
+
+/// A WAL operation failed. The writer accepts no more data, and the process must restart to reopen the WAL.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the WAL accepts no more writes after a disk error: {error}")]
+pub struct WalFailure {
+    /// The error of the first operation that failed.
+    pub error: DiskError,
+}
+
+/// A block that has been submitted to the disk.
+struct Flight {
+    number: u64,
+    position: u64,
+    file: FileName,
+    /// The ID of the operation whose completion the block is waiting for.
+    token: u64,
+    stage: Stage,
+    light: bool,
+    /// The encoded block, kept so that its buffer can be reused afterwards.
+    data: Bytes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Writing,
+    /// The write has completed and a sync must be submitted. This stage occurs only in fdatasync mode.
+    Written,
+    Syncing,
+    Done,
+}
+
+/// Appends to the WAL. Created by [`super::open()`].
+///
+/// Push data with the `push_*` methods, execute the operations returned by [`Writer::poll`], and report their
+/// outcomes to [`Writer::on_completed`]. Data may be acknowledged once [`Writer::durable`] reaches its
+/// position. Every `push_*` method panics if its position is lower than that of the previous push.
+pub struct Writer {
+    config: Config,
+    space: Space,
+    tail: Tail,
+    /// The blocks that have not been submitted yet, oldest first. New frames are added to the last one.
+    waiting: VecDeque<Block>,
+    /// The total size of the frames in those blocks, in bytes.
+    waiting_bytes: usize,
+    /// The submitted blocks, oldest first. A block stays here until it and all earlier blocks are durable.
+    flights: VecDeque<Flight>,
+    /// The last entry as of the latest push. This and the next three fields include queued blocks, whereas
+    /// `tail` covers only submitted ones.
+    last: EntryId,
+    hard_state: HardState,
+    promised: Option<EntryId>,
+    position: u64,
+    /// The previous distinct value of `position`.
+    before: u64,
+    /// The highest durable position. Invariant: `durable_position <= tail.position <= position`.
+    durable_position: u64,
+    /// All blocks up to this number are durable. Invariant: `durable_number <= tail.number`.
+    durable_number: u64,
+    /// The block number of the active segment's head block.
+    active_head: u64,
+    /// The write of a head block's copy, until `poll` returns it.
+    head_copy: Option<Op>,
+    /// The IDs of the writes of head block copies that are in flight.
+    copies: Vec<u64>,
+    /// The ID of the segment allocator's operation that is in flight.
+    space_token: Option<u64>,
+    next_token: u64,
+    idle_since: Option<Instant>,
+    /// Whether nothing has been pushed since the last seal.
+    sealed: bool,
+    /// Buffers of completed blocks that are available for reuse.
+    buffers: Vec<BytesMut>,
+    failure: Option<WalFailure>,
+}
+
+impl Writer {
+    /// Creates a writer. `tail` must describe the durable head block of a new segment.
+    pub(super) fn new(config: Config, space: Space, tail: Tail) -> Writer {
+        config.check();
+        Writer {
+            last: tail.last,
+            hard_state: tail.hard_state,
+            promised: tail.promised,
+            position: 0,
+            before: 0,
+            durable_position: 0,
+            durable_number: tail.number,
+            active_head: tail.number,
+            config,
+            space,
+            tail,
+            waiting: VecDeque::new(),
+            waiting_bytes: 0,
+            flights: VecDeque::new(),
+            head_copy: None,
+            copies: Vec::new(),
+            space_token: None,
+            next_token: 0,
+            idle_since: None,
+            sealed: true,
+            buffers: Vec::new(),
+            failure: None,
+        }
+    }
+
+    /// Appends `entries`. All of them are durable once [`Writer::durable`] reaches `position`.
+    ///
+    /// Several pushes may share a position. They become durable together, provided that [`Writer::poll`] is
+    /// not called between them and the last one is not empty. After a failure, pushes are discarded.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the entries do not continue the Raft log with consecutive indexes and non-decreasing terms.
+    pub fn push_entries(&mut self, position: u64, entries: &[Entry]) {
+        for entry in entries {
+            let (index, term) = (entry.index, entry.term);
+            assert!(index == self.last.index + 1, "entry {index} does not follow {}", self.last.index);
+            assert!(
+                term >= self.last.term,
+                "term of entry {index} decreases from {} to {term}",
+                self.last.term
+            );
+            self.last = entry.id();
+            let frame_bytes = frame::entry_bytes(entry.data.len());
+            self.space.expect_block(HEADER_BYTES + frame_bytes);
+            let block = self.room(frame_bytes);
+            frame::put_entry(block.body(), entry);
+            self.pushed(frame_bytes);
+        }
+        self.complete(position);
+    }
+
+    /// Writes the term, vote and commit index.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the term is lower than the one written before.
+    pub fn push_hard_state(&mut self, position: u64, hard_state: HardState) {
+        assert!(hard_state.term >= self.hard_state.term, "term decreased to {}", hard_state.term);
+        self.hard_state = hard_state;
+        self.room(0);
+        self.pushed(0);
+        self.complete(position);
+    }
+
+    /// Records the commit index for inclusion in the next block. It is only a hint, so it does not cause a
+    /// write of its own.
+    pub fn note_commit(&mut self, commit: u64) {
+        self.hard_state.commit = self.hard_state.commit.max(commit);
+        if let Some(block) = self.waiting.back_mut() {
+            block.hard_state.commit = self.hard_state.commit;
+        }
+    }
+
+    /// Writes the current Raft configuration.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `conf_state` is longer than [`CONF_STATE_BYTES_MAX`].
+    pub fn push_conf_state(&mut self, position: u64, conf_state: Bytes) {
+        let len = conf_state.len();
+        assert!(len <= CONF_STATE_BYTES_MAX, "Raft configuration of {len} bytes is too large");
+        let block = self.room(FRAME_BYTES + len);
+        frame::put_conf_state(block.body(), &conf_state);
+        block.conf_state = Some(conf_state);
+        self.pushed(FRAME_BYTES + len);
+        self.complete(position);
+    }
+
+    /// Discards all entries after `keep`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `keep` is beyond the last entry.
+    pub fn push_truncate(&mut self, position: u64, keep: EntryId) {
+        assert!(
+            keep.index <= self.last.index,
+            "cannot truncate to {keep:?}: the last entry is {:?}",
+            self.last
+        );
+        self.last = keep;
+        let block = self.room(FRAME_BYTES);
+        block.first_index = block.first_index.min(keep.index + 1);
+        frame::put_truncate(block.body(), keep);
+        self.pushed(FRAME_BYTES);
+        self.complete(position);
+    }
+
+    /// Records that a Raft snapshot ending at `mark` replaces the log. The next entry must follow `mark`.
+    ///
+    /// Recovery ignores a mark that is above the checkpoint's applied entry, along with everything that this
+    /// incarnation wrote after it. Nothing pushed after the mark may therefore be acknowledged until a
+    /// checkpoint of the installed snapshot is durable.
+    pub fn push_snapshot_mark(&mut self, position: u64, mark: EntryId) {
+        self.last = mark;
+        let block = self.room(FRAME_BYTES);
+        block.first_index = mark.index + 1;
+        frame::put_snapshot_mark(block.body(), mark);
+        self.pushed(FRAME_BYTES);
+        self.complete(position);
+    }
+
+    /// Records that the member has caught up with everything it had acknowledged, which ends
+    /// [`super::recover::RecoveryStatus::Recovering`].
+    pub fn push_recovered(&mut self, position: u64) {
+        self.promised = None;
+        self.push_hard_state(position, self.hard_state);
+    }
+
+    /// Writes the final block of a graceful shutdown. It tells the next recovery that the WAL ends here.
+    pub fn push_stop(&mut self, position: u64) {
+        self.close_open_block();
+        let block = self.room(FRAME_BYTES);
+        block.flags |= flags::CLEAN;
+        frame::put_seal(block.body());
+        self.pushed(FRAME_BYTES);
+        self.complete(position);
+        self.sealed = true;
+    }
+
+    /// Returns the next disk operation to execute. Call this repeatedly until it returns `None`.
+    ///
+    /// `no_new_proposals` should be true if the caller's current event-loop iteration brought no proposal.
+    /// Waiting for a larger batch is then pointless.
+    pub fn poll(&mut self, now_quiet: bool) -> Option<(Token, Op)> {
+        if self.failure.is_some() {
+            return None;
+        }
+        if let Some(op) = self.head_copy.take() {
+            let token = self.new_token();
+            self.copies.push(token.id);
+            return Some((token, op));
+        }
+        if let Some(sync) = self.poll_sync() {
+            return Some(sync);
+        }
+        if self.may_submit(now_quiet)
+            && let Some(write) = self.submit()
+        {
+            return Some(write);
+        }
+        // Old segments must not be recycled while a write to them is in flight, or that write could land in a
+        // file that is being reused.
+        let nothing_behind = self.durable_number >= self.active_head && self.copies.is_empty();
+        let op = self.space.poll(nothing_behind)?;
+        let token = self.new_token();
+        self.space_token = Some(token.id);
+        Some((token, op))
+    }
+
+    /// Queues a seal once the WAL has been idle for [`super::Config::seal_after`].
+    ///
+    /// Call this when the WAL becomes idle. It returns the time at which it must be called again, if any.
+    /// When a seal has been queued, the next [`Writer::poll`] returns its write. At most one seal is written
+    /// per idle period, and it does not delay the submission of later pushes.
+    pub fn poll_timer(&mut self, now: Instant) -> Option<Instant> {
+        let busy = !self.waiting.is_empty() || !self.flights.is_empty();
+        if busy || self.sealed || self.failure.is_some() {
+            self.idle_since = None;
+            return None;
+        }
+        let deadline = *self.idle_since.get_or_insert(now) + self.config.seal_after;
+        if now < deadline {
+            return Some(deadline);
+        }
+        self.idle_since = None;
+        let block = self.room(FRAME_BYTES);
+        block.light = true;
+        frame::put_seal(block.body());
+        self.waiting_bytes += FRAME_BYTES;
+        self.sealed = true;
+        None
+    }
+
+    /// Handles the outcome of an operation returned by [`Writer::poll`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`WalFailure`] if the operation failed, and the same failure on every later call. A full disk
+    /// during preallocation is not a failure; see [`Writer::needs_space`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if a successful outcome is reported for an operation that is not in flight.
+    pub fn on_completed(&mut self, token: Token, outcome: Outcome) -> Result<(), WalFailure> {
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+        let handled = match outcome {
+            outcome if self.space_token == Some(token.id) => {
+                self.space_token = None;
+                self.space.on_completed(outcome.map(drop))
+            }
+            Err(error) => Err(error),
+            Ok(_) => {
+                self.on_written(token.id);
+                Ok(())
+            }
+        };
+        handled.map_err(|error| {
+            let failure = WalFailure { error };
+            self.failure = Some(failure.clone());
+            failure
+        })
+    }
+
+    /// Returns the position up to which all pushed data is durable.
+    pub fn durable(&self) -> u64 {
+        self.durable_position
+    }
+
+    /// Returns the number of bytes that have been pushed but not submitted. The writer does not limit this
+    /// amount, so the caller must use it to apply backpressure.
+    pub fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes
+    }
+
+    /// Returns whether no block is queued and no operation is in flight.
+    pub fn is_idle(&self) -> bool {
+        self.waiting.is_empty()
+            && self.flights.is_empty()
+            && self.copies.is_empty()
+            && self.space_token.is_none()
+    }
+
+    /// Returns the failure that stopped the writer, if any.
+    pub fn failure(&self) -> Option<&WalFailure> {
+        self.failure.as_ref()
+    }
+
+    /// Records a durable checkpoint with applied index `upto`.
+    ///
+    /// Segments covered by the *previous* checkpoint are recycled. Later ones are kept so that recovery can
+    /// start from either of the two checkpoints on disk. If `low_on_space` is true, all files that are not
+    /// needed immediately are deleted instead.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `upto` is lower than the applied index of the previous checkpoint.
+    pub fn release(&mut self, upto: u64, is_scarce: bool) {
+        self.space.release(upto, is_scarce);
+    }
+
+    /// Returns whether preallocation has stopped because the disk is full. The space that is already
+    /// preallocated still accepts writes, so the caller has time to raise an alarm.
+    pub fn needs_space(&self) -> bool {
+        self.space.needs_space()
+    }
+
+    /// Allows another attempt at preallocation after [`Writer::needs_space`] reported a full disk.
+    pub fn retry_space(&mut self) {
+        self.space.retry_space();
+    }
+
+    /// Returns the total size of all WAL files including spares, in bytes.
+    pub fn total_bytes(&self) -> u64 {
+        self.space.total_bytes()
+    }
+
+    /// Returns the total size of the segments before the active one that are still needed, in bytes. They
+    /// become free once two checkpoints cover their entries.
+    pub fn behind_bytes(&self) -> u64 {
+        self.space.behind()
+    }
+
+    /// Returns the amount of preallocated space that has not been written yet, in bytes.
+    pub fn ahead_bytes(&self) -> u64 {
+        self.space.ahead()
+    }
+
+    /// Returns the block for a frame of `frame_bytes` bytes, starting a new block if the open one cannot take
+    /// it. The block is updated with the writer's current state.
+    fn room(&mut self, frame_bytes: usize) -> &mut Block {
+        let fits = |block: &Block| {
+            let len = HEADER_BYTES + block.body_len() + frame_bytes;
+            len <= self.config.block_bytes_max && !block.light && block.flags == 0
+        };
+        if !self.waiting.back().is_some_and(fits) {
+            let buffer = self.buffer(HEADER_BYTES + frame_bytes);
+            // `self.last` may already be the entry that is about to be encoded. The new block needs the last
+            // entry before it.
+            let before = self.waiting.back().map_or(self.tail.last, |block| block.last);
+            self.waiting.push_back(Block::new(buffer, before, self.hard_state, self.position));
+        }
+        let (last, hard_state, promised) = (self.last, self.hard_state, self.promised);
+        let block = self.waiting.back_mut().expect("a block was just queued");
+        block.last = last;
+        block.hard_state = hard_state;
+        block.promised = promised;
+        block
+    }
+
+    fn pushed(&mut self, bytes: usize) {
+        self.waiting_bytes += bytes;
+        self.sealed = false;
+        self.idle_since = None;
+    }
+
+    /// Ends a push by assigning `position` to the last block, so that the position becomes durable only with
+    /// that block.
+    fn complete(&mut self, position: u64) {
+        assert!(position >= self.position, "WAL position decreased from {} to {position}", self.position);
+        if position > self.position {
+            (self.before, self.position) = (self.position, position);
+        }
+        if self.failure.is_some() {
+            self.waiting.clear();
+            self.waiting_bytes = 0;
+            return;
+        }
+        let earlier = self.waiting.iter_mut().rev().skip(1);
+        // An earlier push with the same position may have ended in one of these blocks. They no longer
+        // complete that position.
+        earlier.take_while(|block| block.position == position).for_each(|block| block.position = self.before);
+        match self.waiting.back_mut() {
+            Some(block) => block.position = position,
+            // The push was empty, so its position is durable as soon as all earlier data is.
+            None => match self.flights.back_mut() {
+                Some(flight) => flight.position = position,
+                None => self.durable_position = position,
+            },
+        }
+    }
+
+    /// Starts a new block, so that the next frame is not added to the current one.
+    fn close_open_block(&mut self) {
+        let buffer = self.buffer(0);
+        let last = self.waiting.back().map_or(self.tail.last, |block| block.last);
+        self.waiting.push_back(Block::new(buffer, last, self.hard_state, self.position));
+    }
+
+    /// Returns whether the batching rules allow the oldest queued block to be submitted now.
+    fn may_submit(&self, now_quiet: bool) -> bool {
+        let Some(first) = self.waiting.front() else {
+            return false;
+        };
+        // Completed blocks that are waiting for an earlier block count too, because recovery could not yet
+        // tell corruption in them from a torn write.
+        let in_flight = self.flights.iter().filter(|flight| !flight.light).count();
+        match in_flight {
+            _ if first.light => true,
+            0 => true,
+            n if n < self.config.depth() => now_quiet || self.waiting_bytes >= self.config.batch_bytes,
+            _ => false,
+        }
+    }
+
+    /// Returns the write of the oldest queued block or, if that block does not fit in the active segment, of
+    /// the next segment's head block. Returns `None` if the next segment is not ready, for example because
+    /// the disk is full.
+    fn submit(&mut self) -> Option<(Token, Op)> {
+        let block = self.waiting.front().expect("may_submit found a queued block");
+        let Some((file, offset)) = self.space.place(block.padded_len(), block.last.index) else {
+            return self.submit_head();
+        };
+        let block = self.waiting.pop_front().expect("may_submit found a queued block");
+        self.waiting_bytes -= block.body_len();
+        Some(self.write(block, file, offset))
+    }
+
+    /// Switches to the next segment and returns the write of its head block, which repeats the state that
+    /// must outlive older segments.
+    fn submit_head(&mut self) -> Option<(Token, Op)> {
+        let (file, copy_at) = self.space.advance()?;
+        let buffer = self.buffer(0);
+        let block = self.tail.head_block(buffer, self.tail.number + 1);
+        let (token, op) = self.write(block, file, 0);
+        let Op::Write { data, durability, .. } = &op else { unreachable!("a block is submitted as a write") };
+        self.head_copy =
+            Some(Op::Write { file, offset: copy_at, data: data.clone(), durability: *durability });
+        self.active_head = self.tail.number;
+        Some((token, op))
+    }
+
+    fn write(&mut self, block: Block, file: FileName, offset: u64) -> (Token, Op) {
+        let light = block.light;
+        let durable_upto = (!self.config.is_unsafe()).then_some(self.durable_number);
+        let data = self.tail.seal(block, durable_upto);
+        let token = self.new_token();
+        self.flights.push_back(Flight {
+            number: self.tail.number,
+            position: self.tail.position,
+            file,
+            token: token.id,
+            stage: Stage::Writing,
+            light,
+            data: data.clone(),
+        });
+        let durability = match self.config.mode {
+            Mode::Dsync { .. } => Durability::Synced,
+            Mode::Fdatasync | Mode::NoFsync { .. } => Durability::Cached,
+        };
+        (token, Op::Write { file, offset, data, durability })
+    }
+
+    /// In fdatasync mode, returns the sync for a block whose write has completed.
+    fn poll_sync(&mut self) -> Option<(Token, Op)> {
+        let at = self.flights.iter().position(|flight| flight.stage == Stage::Written)?;
+        let token = self.new_token();
+        let flight = &mut self.flights[at];
+        flight.stage = Stage::Syncing;
+        flight.token = token.id;
+        Some((token, Op::Sync { file: flight.file }))
+    }
+
+    /// Handles a successful write or sync, and advances the durable position over all leading blocks that are
+    /// complete.
+    fn on_written(&mut self, token: u64) {
+        if let Some(at) = self.copies.iter().position(|&copy| copy == token) {
+            self.copies.swap_remove(at);
+            return;
+        }
+        let synced_apart = self.config.mode == Mode::Fdatasync;
+        let flight = self
+            .flights
+            .iter_mut()
+            .find(|flight| flight.token == token && matches!(flight.stage, Stage::Writing | Stage::Syncing))
+            .unwrap_or_else(|| panic!("completion of unknown operation {token}"));
+        flight.stage = match flight.stage {
+            Stage::Writing if synced_apart && !seeded::is(Bug::AckBeforeSync) => Stage::Written,
+            _ => Stage::Done,
+        };
+        if flight.stage == Stage::Done && seeded::is(Bug::AckOutOfOrder) {
+            self.durable_position = self.durable_position.max(flight.position);
+        }
+        while self.flights.front().is_some_and(|flight| flight.stage == Stage::Done) {
+            let flight = self.flights.pop_front().expect("the front block was just checked");
+            self.durable_number = flight.number;
+            self.durable_position = self.durable_position.max(flight.position);
+            self.reuse(flight.data);
+        }
+    }
+
+    fn new_token(&mut self) -> Token {
+        self.next_token += 1;
+        Token { owner: Owner::Log, id: self.next_token }
+    }
+
+    fn buffer(&mut self, len: usize) -> BytesMut {
+        if len > self.config.block_bytes_max {
+            return aligned_buffer(padded(len));
+        }
+        self.buffers.pop().unwrap_or_else(|| aligned_buffer(self.config.block_bytes_max))
+    }
+
+    /// Keeps the buffer of a completed block for reuse, if it has the standard size and the I/O backend has
+    /// released it.
+    fn reuse(&mut self, data: Bytes) {
+        let spare_buffers_max = self.config.depth() + 2;
+        if data.len() > self.config.block_bytes_max || self.buffers.len() >= spare_buffers_max {
+            return;
+        }
+        if let Ok(buffer) = data.try_into_mut() {
+            self.buffers.push(buffer);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
