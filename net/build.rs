@@ -1,4 +1,5 @@
-//! Compiles `proto/` with `protox`, a protobuf compiler in Rust, so that building needs no `protoc`.
+//! Generates Rust types from `proto/`. It uses `protox`, a protobuf compiler written in Rust, so that the
+//! build does not need `protoc`.
 
 use std::env;
 use std::error::Error;
@@ -14,7 +15,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(ENTRY_FILES, ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), prost::Message::encode_to_vec(&descriptors))?;
-    // `bytes` fields share the receive buffer instead of copying; maps are ordered, so that answers are too.
+    // Use `Bytes` for `bytes` fields, so that they can share a buffer, and `BTreeMap` for maps, so that
+    // responses are deterministic.
     Config::new().bytes(["."]).btree_map(["."]).compile_fds(descriptors)?;
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! A blocking toy server around the sans-IO cores: answers every unary call with an empty message. Not part of the
-//! product; it exists so that h2spec, h2load and real clients can be pointed at [`net::grpc::Server`] alone.
+//! A minimal blocking server around [`net::grpc::Server`] that responds to every unary call with an empty
+//! message. It is not part of the product. It lets h2spec, h2load and real clients exercise the gRPC layer in
+//! isolation.
 //!
 //! `cargo run --release -p kontiki-net --example h2_echo -- 127.0.0.1:9000`
 
@@ -23,8 +24,8 @@ fn main() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Serves every method of every service, so that any client fits, but `Nope` and `foo.Bar`, so that errors can be
-/// seen too. Unary unless the method is called `Stream`, which echoes each message.
+/// Accepts any service and method, so that any client works. The service `foo.Bar` and the method `Nope` are
+/// unknown, for testing errors. A method called `Stream` echoes each message, and all others are unary.
 fn route(service: &str, method: &str) -> Lookup {
     match (service, method) {
         ("foo.Bar", _) => Lookup::UnknownService,
@@ -87,7 +88,8 @@ fn finish(server: &mut Server, call: CallId) {
     server.finish(call, &Status::OK);
 }
 
-/// Bytes read, or `None` when `until` came first.
+/// Reads from the socket and returns the number of bytes read, or `None` if the deadline `until` passes
+/// first.
 fn read(socket: &mut TcpStream, buffer: &mut [u8], until: Option<Instant>) -> std::io::Result<Option<usize>> {
     let wait =
         until.map(|until| until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1)));

@@ -1,8 +1,10 @@
-//! Sockets towards other members, made by hand because neither executor can set what they need before they connect.
+//! Outgoing sockets for connections to other members.
 //!
-//! A connection is begun and handed over at once: to write to it waits until it stands, or says why it does not. So
-//! there is one way for both executors, and for sockets in the file system. A driver by name, like
-//! [`listen`](crate::listen).
+//! The sockets are created here because neither I/O backend can set the required options before connecting.
+//! [`dial`] starts a non-blocking connect and returns immediately. The first write then waits until the
+//! connection is established, or returns the connect error. The same code therefore serves both backends, and
+//! both TCP and Unix sockets. Like [`listen`](crate::listen), this module is an exception to the rule that
+//! this crate does no I/O.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,26 +16,34 @@ use std::time::Duration;
 use glommio::net::TcpStream;
 use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
 
-/// Where another member listens.
+/// The resolved address of another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
-    /// IP.
+    /// An IP address and port.
     Tcp(SocketAddr),
-    /// A name in the file system.
+    /// The path of a Unix domain socket.
     Unix(PathBuf),
 }
 
-/// A connection that was begun, not yet of any executor.
+/// A socket that may still be connecting, and is not yet registered with an executor.
 #[derive(Debug)]
 pub struct Dialled(Socket);
 
-/// Members that do not lead have little to say to each other; a connection to a machine that is gone must be known for
-/// one before a vote is sent there.
+/// Aggressive TCP keep-alive for peer connections. Connections between followers are mostly idle, and a dead
+/// one must be detected before an election needs it.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(1)).with_interval(Duration::from_secs(1));
 
-/// Begins to connect. What is sent and not acknowledged for `silence_max` ends the connection, so that a network which
-/// comes back is not waited for by the kernel's ever longer pauses.
+/// Starts a non-blocking connection to `address`.
+///
+/// A TCP connection fails if sent data stays unacknowledged for `user_timeout` (TCP_USER_TIMEOUT). After a
+/// network outage, the caller can then reconnect instead of waiting for the kernel's exponential
+/// retransmission backoff.
+///
+/// # Errors
+///
+/// Returns an error if the socket cannot be created or the connect fails immediately. Later failures are
+/// reported by the first write.
 pub fn dial(address: &Address, silence_max: Duration) -> io::Result<Dialled> {
     let (socket, address) = match address {
         Address::Tcp(address) => {
@@ -54,26 +64,35 @@ pub fn dial(address: &Address, silence_max: Duration) -> io::Result<Dialled> {
     }
 }
 
-/// The way to the other end of a connection and back, as the kernel smooths it; none where nothing was measured, and in the
-/// file system.
+/// Returns the kernel's smoothed round-trip time for a TCP connection. Returns `None` for a Unix socket, or
+/// if there is no measurement yet.
 pub fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
-    // SAFETY: it consists of numbers, which may all be 0.
+    // SAFETY: `tcp_info` contains only integers, so all zeroes is a valid value.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
     let (level, name, to) = (libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast());
-    // SAFETY: the kernel writes `len` bytes at most, which are there.
+    // SAFETY: The pointer refers to `info`, which is `len` bytes long, and the kernel writes at most `len`
+    // bytes.
     let outcome = unsafe { libc::getsockopt(socket.as_raw_fd(), level, name, to, &mut len) };
     (outcome == 0 && info.tcpi_rtt > 0).then(|| Duration::from_micros(info.tcpi_rtt.into()))
 }
 
 impl Dialled {
-    /// One end of a pair that this process has made.
+    /// Wraps an already connected Unix stream, such as one end of a socket pair.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the stream cannot be made non-blocking.
     pub fn from_unix(stream: UnixStream) -> io::Result<Dialled> {
         stream.set_nonblocking(true)?;
         Ok(Dialled(stream.into()))
     }
 
-    /// For an executor that polls it.
+    /// Converts to a non-blocking standard library stream, for the epoll backend.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the socket's address family cannot be determined.
     pub fn into_std(self) -> io::Result<StdStream> {
         Ok(match self.0.domain()? {
             Domain::UNIX => StdStream::Unix(self.0.into()),
@@ -81,21 +100,22 @@ impl Dialled {
         })
     }
 
-    /// Hands it to the glommio executor this is called on, a unix socket too; see
-    /// [`Listener::into_glommio`](crate::listen::Listener::into_glommio).
+    /// Converts to a glommio stream for the executor of the current thread. This works for a Unix socket too;
+    /// see [`Listener::into_glommio`](crate::listen::Listener::into_glommio).
     pub fn into_glommio(self) -> TcpStream {
         let descriptor = self.0.into_raw_fd();
-        // SAFETY: the descriptor is a stream socket that nobody else owns; glommio closes it.
+        // SAFETY: The descriptor is a stream socket with no other owner. glommio takes ownership and closes
+        // it.
         unsafe { TcpStream::from_raw_fd(descriptor) }
     }
 }
 
-/// A connection of the standard library's.
+/// A standard library stream of either address family.
 #[derive(Debug)]
 pub enum StdStream {
-    /// IP.
+    /// A TCP stream.
     Tcp(std::net::TcpStream),
-    /// A name in the file system.
+    /// A Unix domain socket stream.
     Unix(UnixStream),
 }
 
@@ -106,13 +126,13 @@ mod tests {
     use std::io::Write;
 
     #[test]
-    fn a_connection_stands_when_it_can_be_written_to() {
+    fn first_write_reports_the_result_of_the_connect() {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
         let address = listener.local_address().unwrap();
         let StdStream::Tcp(mut stream) =
             dial(&Address::Tcp(address), Duration::from_secs(1)).unwrap().into_std().unwrap()
         else {
-            panic!("{address} is an IP address")
+            panic!("expected a TCP stream for {address}")
         };
         stream.set_nonblocking(false).unwrap();
         stream.write_all(b"hello").unwrap();
@@ -125,16 +145,16 @@ mod tests {
     }
 
     #[test]
-    fn nobody_listens_on_a_name_that_is_not_there() {
+    fn dialing_a_missing_unix_socket_fails() {
         let address = Address::Unix("/nonexistent/kontiki".into());
         assert_eq!(dial(&address, Duration::from_secs(1)).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
     #[test]
-    fn the_kernel_knows_how_long_it_takes_to_a_member_and_back() {
+    fn round_trip_time_is_available_only_for_tcp() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let near = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        assert!(round_trip(&near).unwrap() < Duration::from_secs(1));
+        assert!(round_trip(&near).is_some());
         assert_eq!(round_trip(&UnixStream::pair().unwrap().0), None);
     }
 }

@@ -1,5 +1,8 @@
-//! Signed tokens (RFC 7519): whoever has the public key knows by the token alone who shows it, so that no member need
-//! remember any and a restart forgets none. Claims are etcd's: `username`, `revision` of users and roles, and `exp`.
+//! JSON Web Tokens (RFC 7519) for `--auth-token=jwt`.
+//!
+//! A signed token identifies its user to any member that has the verification key. Members therefore store no
+//! tokens, and tokens remain valid across restarts. The claims are the same as etcd's: `username`, the auth
+//! `revision`, and `exp`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -10,10 +13,12 @@ use std::sync::Arc;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 
-/// Keys and how they are used: what stands behind `jwt,` in `--auth-token`.
+use crate::gocompat::duration::ParseDurationError;
+
+/// The algorithm, keys and token lifetime configured by the options after `jwt,` in `--auth-token`.
 pub struct Jwt {
     algorithm: Algorithm,
-    /// Without it tokens are only checked.
+    /// The signing key. Without one, this member can verify tokens but cannot issue them.
     signing: Option<EncodingKey>,
     checking: DecodingKey,
     seconds_to_live: u64,
@@ -25,14 +30,14 @@ impl fmt::Debug for Jwt {
     }
 }
 
-/// What a token says.
+/// The claims in a token.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Claims {
-    /// Whose it is.
+    /// The user that the token authenticates.
     pub username: String,
-    /// The auth revision when it was made.
+    /// The auth revision at which the token was issued.
     pub revision: u64,
-    /// When it ends, in seconds since 1970.
+    /// The expiry time, in seconds since the Unix epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     exp: Option<u64>,
 }
@@ -43,42 +48,108 @@ impl Claims {
     }
 }
 
+/// An error in the options of `--auth-token=jwt`.
+#[derive(Debug, thiserror::Error)]
+pub enum JwtConfigError {
+    /// This option does not have the form `NAME=VALUE`.
+    #[error("option {0:?} has no value; write it as NAME=VALUE")]
+    MissingValue(String),
+    /// This option occurs more than once.
+    #[error("option {0:?} is specified more than once")]
+    Duplicate(String),
+    /// The `sign-method` option is missing.
+    #[error("sign-method is missing; add an option such as sign-method=RS256")]
+    MissingMethod,
+    /// This `sign-method` is not supported.
+    #[error(
+        "sign-method={0} is not supported; use one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, \
+         PS384, PS512, ES256, ES384 or EdDSA"
+    )]
+    UnsupportedMethod(String),
+    /// A key file cannot be read.
+    #[error("cannot read {option}={path}: {error}")]
+    ReadKey {
+        /// The option that names the file.
+        option: &'static str,
+        /// The path of the file.
+        path: String,
+        /// The error from reading it.
+        error: io::Error,
+    },
+    /// An HMAC method has no secret, or an empty one.
+    #[error("priv-key is missing or empty; it must name a file with the secret that all members share")]
+    MissingSecret,
+    /// The private key cannot be parsed.
+    #[error("cannot parse priv-key: {0}; convert it with `openssl pkcs8 -topk8 -nocrypt -in OLD -out NEW`")]
+    InvalidPrivateKey(jsonwebtoken::errors::Error),
+    /// The private key cannot sign with the configured method.
+    #[error("cannot sign a token with priv-key: {0}")]
+    Sign(jsonwebtoken::errors::Error),
+    /// An asymmetric method has no public key.
+    #[error("pub-key is missing; members need it to verify tokens")]
+    MissingPublicKey,
+    /// The public key cannot be parsed.
+    #[error("cannot parse pub-key: {0}")]
+    InvalidPublicKey(jsonwebtoken::errors::Error),
+    /// The public key does not verify tokens signed with the private key.
+    #[error("pub-key does not match priv-key")]
+    KeyMismatch,
+    /// The `ttl` option is not a valid duration.
+    #[error("invalid ttl: {0}")]
+    InvalidTtl(ParseDurationError),
+}
+
 impl Jwt {
-    /// Reads options as in `sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m`; `seconds` knows how a duration is written.
-    /// As in etcd, options that do not exist are passed over. Errors say what to change.
+    /// Parses options such as `sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m` and loads the keys.
+    ///
+    /// `seconds` parses the `ttl` option, which defaults to five minutes, into seconds. `read` returns the
+    /// contents of a key file. As in etcd, unknown options are ignored.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`JwtConfigError`] if an option is missing or invalid, a key cannot be read or parsed, or the
+    /// two keys do not match.
     pub fn open(
         options: &str,
-        seconds: impl Fn(&str) -> Result<u64, String>,
+        seconds: impl Fn(&str) -> Result<u64, ParseDurationError>,
         read: impl Fn(&str) -> io::Result<Vec<u8>>,
-    ) -> Result<Jwt, String> {
+    ) -> Result<Jwt, JwtConfigError> {
         let mut given = BTreeMap::new();
         for option in options.split(',') {
             let (name, value) =
-                option.split_once('=').ok_or_else(|| format!("{option:?} has no value: write NAME=VALUE"))?;
+                option.split_once('=').ok_or_else(|| JwtConfigError::MissingValue(option.to_owned()))?;
             if given.insert(name, value).is_some() {
-                return Err(format!("{name:?} is given twice"));
+                return Err(JwtConfigError::Duplicate(name.to_owned()));
             }
         }
-        let method = *given.get("sign-method").ok_or("sign-method is missing, as in sign-method=RS256")?;
-        let algorithm = Algorithm::from_str(method).map_err(|_| {
-            format!("sign-method={method} is none of HS, RS or PS with 256, 384 or 512, ES256, ES384, EdDSA")
-        })?;
-        let file = |name: &str| match given.get(name) {
+        let method = *given.get("sign-method").ok_or(JwtConfigError::MissingMethod)?;
+        let algorithm =
+            Algorithm::from_str(method).map_err(|_| JwtConfigError::UnsupportedMethod(method.to_owned()))?;
+        let file = |option: &'static str| match given.get(option) {
             None => Ok(None),
-            Some(path) => read(path).map(Some).map_err(|error| format!("{name}={path}: {error}")),
+            Some(path) => read(path).map(Some).map_err(|error| JwtConfigError::ReadKey {
+                option,
+                path: (*path).to_owned(),
+                error,
+            }),
         };
         let (private, public) = (file("priv-key")?, file("pub-key")?);
         let (signing, checking) = keys(algorithm, private.as_deref(), public.as_deref())?;
-        let seconds_to_live = given.get("ttl").map_or(Ok(300), |ttl| seconds(ttl))?;
+        let seconds_to_live =
+            given.get("ttl").map_or(Ok(300), |ttl| seconds(ttl)).map_err(JwtConfigError::InvalidTtl)?;
         let jwt = Jwt { algorithm, signing, checking, seconds_to_live };
         if let Some(token) = jwt.sign("", 0, 0) {
-            let token = token.map_err(|error| format!("priv-key: {error}"))?;
-            jwt.check(&token).ok_or("pub-key and priv-key do not belong together")?;
+            let token = token.map_err(JwtConfigError::Sign)?;
+            jwt.check(&token).ok_or(JwtConfigError::KeyMismatch)?;
         }
         Ok(jwt)
     }
 
-    /// A token, unless there is no key for that. With a key that signed one, nothing fails.
+    /// Issues a token for `username` at the auth `revision`. `unix_seconds` is the current time. Returns
+    /// `None` if there is no signing key.
+    ///
+    /// The inner result is the outcome of signing. [`Jwt::open`] has already tested the key, so it is not
+    /// expected to be an error.
     pub fn sign(
         &self,
         username: &str,
@@ -91,7 +162,7 @@ impl Jwt {
         Some(jsonwebtoken::encode(&Header::new(self.algorithm), &claims, key))
     }
 
-    /// What a token says, if its signature is good. It may be over.
+    /// Returns the claims of a token if its signature is valid. Does not check for expiry.
     fn check(&self, token: &str) -> Option<Claims> {
         let mut validation = Validation::new(self.algorithm);
         validation.required_spec_claims.clear();
@@ -105,14 +176,13 @@ fn keys(
     algorithm: Algorithm,
     private: Option<&[u8]>,
     public: Option<&[u8]>,
-) -> Result<(Option<EncodingKey>, DecodingKey), String> {
+) -> Result<(Option<EncodingKey>, DecodingKey), JwtConfigError> {
     use Algorithm::*;
     type Read<T> = fn(&[u8]) -> jsonwebtoken::errors::Result<T>;
     let (sign, check): (Read<EncodingKey>, Read<DecodingKey>) = match algorithm {
         HS256 | HS384 | HS512 => {
             let secret = private.filter(|secret| !secret.is_empty());
-            let secret =
-                secret.ok_or("priv-key is missing: a file with the secret that all members share")?;
+            let secret = secret.ok_or(JwtConfigError::MissingSecret)?;
             return Ok((Some(EncodingKey::from_secret(secret)), DecodingKey::from_secret(secret)));
         }
         RS256 | RS384 | RS512 | PS256 | PS384 | PS512 => {
@@ -121,16 +191,16 @@ fn keys(
         ES256 | ES384 => (EncodingKey::from_ec_pem, DecodingKey::from_ec_pem),
         EdDSA => (EncodingKey::from_ed_pem, DecodingKey::from_ed_pem),
     };
-    let cure = "write it with `openssl pkcs8 -topk8 -nocrypt -in OLD -out NEW`";
-    let signing = private.map(sign).transpose().map_err(|error| format!("priv-key: {error}; {cure}"))?;
-    let public = public.ok_or("pub-key is missing: members check tokens with it")?;
-    Ok((signing, check(public).map_err(|error| format!("pub-key: {error}"))?))
+    let signing = private.map(sign).transpose().map_err(JwtConfigError::InvalidPrivateKey)?;
+    let public = public.ok_or(JwtConfigError::MissingPublicKey)?;
+    Ok((signing, check(public).map_err(JwtConfigError::InvalidPublicKey)?))
 }
 
-/// Tokens that were checked are remembered, as each comes with every call.
+/// Maximum number of cached tokens. The cache is cleared when it is full.
 const REMEMBERED_MAX: usize = 4096;
 
-/// Checks tokens for one core.
+/// Verifies tokens for one thread. Verified tokens are cached, because a client sends its token with every
+/// call.
 #[derive(Debug)]
 pub struct Checker {
     jwt: Arc<Jwt>,
@@ -138,17 +208,17 @@ pub struct Checker {
 }
 
 impl Checker {
-    /// Has seen none.
+    /// Creates a verifier with an empty cache.
     pub fn new(jwt: Arc<Jwt>) -> Checker {
         Checker { jwt, good: HashMap::new() }
     }
 
-    /// What makes them.
+    /// Returns the shared configuration, which also signs tokens.
     pub fn jwt(&self) -> &Arc<Jwt> {
         &self.jwt
     }
 
-    /// What a token says, if it is good now.
+    /// Returns the claims of `token` if its signature is valid and it has not expired at `unix_seconds`.
     pub fn check(&mut self, token: &str, unix_seconds: u64) -> Option<&Claims> {
         if !self.good.contains_key(token) {
             let claims = self.jwt.check(token)?;
@@ -164,10 +234,12 @@ impl Checker {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::gocompat::duration::GoDuration;
     use crate::tls::testing::Authority;
 
-    /// Options with `FILE` for a key that goes with the certificate `CERTIFICATE`.
-    fn open(options: &str) -> Result<Jwt, String> {
+    /// Opens `options` with fake key files: `FILE` is the private key of `CERTIFICATE`, `OTHER` is an
+    /// unrelated certificate, and `SECRET` is an HMAC secret.
+    fn open(options: &str) -> Result<Jwt, JwtConfigError> {
         let issued = Authority::new("ca").issue("any", &[]);
         let read = |name: &str| match name {
             "FILE" => Ok(issued.key.clone().into_bytes()),
@@ -176,14 +248,14 @@ mod tests {
             "SECRET" => Ok(b"secret".to_vec()),
             _ => Err(io::ErrorKind::NotFound.into()),
         };
-        Jwt::open(options, |ttl| ttl.parse().map_err(|_| "no number".into()), read)
+        Jwt::open(options, |ttl| GoDuration::parse(ttl).map(|ttl| ttl.to_std().as_secs()), read)
     }
 
-    const ES384: &str = "sign-method=ES384,priv-key=FILE,pub-key=CERTIFICATE,ttl=60";
+    const ES384: &str = "sign-method=ES384,priv-key=FILE,pub-key=CERTIFICATE,ttl=60s";
 
     #[test]
-    fn a_token_says_whose_it_is_until_it_ends() {
-        for options in ["sign-method=HS512,priv-key=SECRET,ttl=60", ES384] {
+    fn token_identifies_its_user_until_it_expires() {
+        for options in ["sign-method=HS512,priv-key=SECRET,ttl=60s", ES384] {
             let jwt = Arc::new(open(options).unwrap());
             let token = jwt.sign("ann", 7, 1000).unwrap().unwrap();
             let mut checker = Checker::new(Arc::clone(&jwt));
@@ -195,26 +267,26 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_private_key_only_checks() {
+    fn tokens_cannot_be_signed_without_a_private_key() {
         let jwt = open("sign-method=ES384,pub-key=CERTIFICATE").unwrap();
         assert!(jwt.sign("ann", 7, 1000).is_none());
     }
 
     #[test]
-    fn errors_say_what_to_change() {
+    fn invalid_options_are_named_in_the_error() {
         for (options, why) in [
             ("pub-key=CERTIFICATE", "sign-method is missing"),
-            ("sign-method=none", "sign-method=none is none of"),
+            ("sign-method=none", "sign-method=none is not supported"),
             ("sign-method=HS256", "priv-key is missing"),
-            ("sign-method=RS256,priv-key=FILE", "priv-key: "),
+            ("sign-method=RS256,priv-key=FILE", "cannot parse priv-key: "),
             ("sign-method=ES256,priv-key=FILE", "pub-key is missing"),
-            ("sign-method=ES256,pub-key=nowhere", "pub-key=nowhere: "),
-            ("sign-method=ES384,priv-key=FILE,pub-key=OTHER", "pub-key and priv-key do not belong together"),
-            ("sign-method=HS256,priv-key=SECRET,ttl=x", "no number"),
-            ("sign-method", "\"sign-method\" has no value"),
-            ("sign-method=HS256,sign-method=HS256", "\"sign-method\" is given twice"),
+            ("sign-method=ES256,pub-key=nowhere", "cannot read pub-key=nowhere: "),
+            ("sign-method=ES384,priv-key=FILE,pub-key=OTHER", "pub-key does not match priv-key"),
+            ("sign-method=HS256,priv-key=SECRET,ttl=x", "invalid ttl: time: invalid duration"),
+            ("sign-method", "option \"sign-method\" has no value"),
+            ("sign-method=HS256,sign-method=HS256", "option \"sign-method\" is specified more than once"),
         ] {
-            let error = open(options).unwrap_err();
+            let error = open(options).unwrap_err().to_string();
             assert!(error.starts_with(why), "{options}: {error}");
         }
     }

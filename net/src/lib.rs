@@ -1,44 +1,53 @@
-//! Socket bytes to engine requests and back.
+//! The network protocols of Kontiki: everything between the bytes on a socket and the requests that the
+//! `engine` crate executes.
 //!
-//! The modules stand in the order a request passes them.
+//! The protocol code is sans-IO. It takes received bytes and the current time, and returns events and bytes
+//! to send. Threads, event loops and timers belong to the `server` crate. Only [`listen`] and [`dial`] create
+//! network sockets.
+//!
+//! # The path of a client request
+//!
+//! 1. [`listen`] creates the listening socket, and [`tls`] builds the rustls configuration for it.
+//! 2. [`http::sniff`] decides from the first bytes whether a connection uses HTTP/2, HTTP/1.1 or the peer
+//!    protocol.
+//! 3. [`h2`] turns bytes into HTTP/2 streams, using [`hpack`] for header compression.
+//! 4. [`grpc`] turns streams into calls and messages.
+//! 5. [`service`] holds all connections of one thread. It authenticates each call (using [`jwt`] for signed
+//!    tokens), passes it to the engine, and writes the response.
+//! 6. [`api`] converts between etcd's protobuf messages, defined in [`pb`], and the engine's types.
+//!
+//! # Other modules
+//!
+//! - [`http`] serves the health, version and metrics endpoints and the JSON gateway.
+//! - [`concurrency`] implements etcd's Lock and Election services as a client of the local server.
+//! - [`peer`] encodes the messages that cluster members exchange, and [`dial`] opens the connections that
+//!   carry them.
+//! - [`gocompat`] reproduces Go's syntax and error texts where they are visible to etcd's users.
 
-// Listening sockets.
 pub mod listen;
 
-// Who may connect, and how it is kept from others' ears: the configurations of rustls.
 pub mod tls;
 
-// Tokens that say by themselves whose they are.
 pub mod jwt;
 
-// Sockets towards other members.
 pub mod dial;
 
-// HTTP/2 frames, streams and windows of one connection, sans-IO (RFC 9113).
 pub mod h2;
 
-// Header compression: blocks to fields and fields to blocks, bounded (RFC 7541).
 pub mod hpack;
 
-// gRPC calls of one connection, sans-IO: what a driver feeds and the API answers.
 pub mod grpc;
 
-// The services: wire types to engine types and back.
 pub mod api;
 
-// The messages of the wire.
 pub mod pb;
 
-// Locks and elections, as a client of this very server.
 pub mod concurrency;
 
-// HTTP/1.1: health, version, metrics, JSON.
 pub mod http;
 
-// All connections of one core, between socket bytes and the replica.
 pub mod service;
 
-// What members say to each other: the handshake, and messages as bytes.
 pub mod peer;
 
 // Entries whose keys are never mistaken for later ones.

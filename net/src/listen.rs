@@ -1,7 +1,9 @@
-//! Listening sockets, made by hand because glommio's own always share their port.
+//! Listening sockets for both I/O backends.
 //!
-//! A second server on the same port must be told so, as etcd's is; glommio's `bind` sets SO_REUSEPORT and would let
-//! both run. A driver by name: the listener enters glommio by its descriptor.
+//! The sockets are created here because glommio's `bind` always sets SO_REUSEPORT. That would let a second
+//! server start on the same port, whereas it must fail with "address in use", as etcd does. A finished socket
+//! is passed to glommio as a file descriptor. Like [`dial`](crate::dial), this module is an exception to the
+//! rule that this crate does no I/O.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,34 +16,43 @@ use glommio::net::TcpListener;
 use rustix::io::{FdFlags, fcntl_setfd};
 use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
 
-/// Connections that may wait to be accepted: what Go takes from `net.core.somaxconn` on current kernels.
+/// Length of the accept queue. Go uses `net.core.somaxconn`, which has this value on current kernels.
 const BACKLOG: i32 = 4096;
 
-/// Go's defaults for accepted connections.
+/// Go's default TCP keep-alive settings for accepted connections.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(15))
     .with_interval(Duration::from_secs(15))
     .with_retries(9);
 
-/// Bytes that the kernel keeps for a connection beyond those in flight. It would take 4 MiB of each long answer: memory that no
-/// ledger of ours knows, and a queue before the next short one.
+/// The TCP_NOTSENT_LOWAT of accepted connections: the maximum number of unsent bytes that the kernel buffers.
+///
+/// Without it, the kernel would buffer up to 4 MiB of a large response. That memory would escape the server's
+/// accounting, and would delay the small responses behind it.
 const UNSENT_MAX: u32 = 128 << 10;
 
-/// A bound and listening socket, not yet of any executor.
+/// A listening socket that is not yet registered with an executor.
 #[derive(Debug)]
 pub struct Listener(Socket);
 
 impl Listener {
-    /// Binds and listens. With `reuse_port` other processes may share the port (`--socket-reuse-port`).
+    /// Binds a TCP socket and starts listening. With `reuse_port` (`--socket-reuse-port`), other processes
+    /// may share the port.
     ///
-    /// SO_REUSEADDR is always on, as Go has it: a restart need not wait for the connections of the last run.
+    /// As in Go, SO_REUSEADDR is always set, so that a restart does not have to wait for old connections to
+    /// time out.
+    ///
+    /// # Errors
+    ///
+    /// Returns the operating system's error, such as `AddrInUse` if the port is taken.
     pub fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<Listener> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_address(true)?;
         socket.set_reuse_port(reuse_port)?;
-        // Connections inherit it. A client that vanished is found by the kernel, long before our own PING.
+        // Accepted connections inherit this setting. The kernel then detects a vanished client long before
+        // the HTTP/2 keep-alive does.
         socket.set_tcp_keepalive(&KEEPALIVE)?;
-        // Sandboxes with a network stack of their own may not know it.
+        // Ignore failure, because a sandbox with its own network stack may not support this option.
         let _ = socket.set_tcp_notsent_lowat(UNSENT_MAX);
         socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;
@@ -49,8 +60,13 @@ impl Listener {
         Ok(Listener(socket))
     }
 
-    /// Binds a name in the file system and listens. What a server left there that is gone is replaced; a socket that still
-    /// takes connections, and anything that is no socket, is "address in use".
+    /// Binds a Unix domain socket at `path` and starts listening. A stale socket file from an earlier process
+    /// is replaced.
+    ///
+    /// # Errors
+    ///
+    /// Returns `AddrInUse` if `path` is a socket that still accepts connections or is not a socket. Other
+    /// errors come from the operating system.
     pub fn bind_unix(path: &Path) -> io::Result<Listener> {
         let (socket, address) = (Socket::new(Domain::UNIX, Type::STREAM, None)?, SockAddr::unix(path)?);
         socket.set_nonblocking(true)?;
@@ -65,18 +81,30 @@ impl Listener {
         Ok(Listener(socket))
     }
 
-    /// The same socket for another executor: whoever has time accepts.
+    /// Duplicates the socket for another executor. Either executor may then accept a given connection.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the file descriptor cannot be duplicated.
     pub fn try_clone(&self) -> io::Result<Listener> {
         self.0.try_clone().map(Listener)
     }
 
-    /// Where it listens; with port 0 in the request, the port that was given.
+    /// Returns the bound address, including the port that the kernel chose if port 0 was requested.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if this is not a TCP socket.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         let address = self.0.local_addr()?;
         address.as_socket().ok_or_else(|| io::Error::other("not an IP socket"))
     }
 
-    /// For an executor that polls it; accepting from it never blocks.
+    /// Converts to a non-blocking standard library listener, for the epoll backend.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the socket's address family cannot be determined.
     pub fn into_std(self) -> io::Result<StdListener> {
         Ok(match self.0.domain()? {
             Domain::UNIX => StdListener::Unix(self.0.into()),
@@ -84,39 +112,49 @@ impl Listener {
         })
     }
 
-    /// Hands it to the glommio executor this is called on. A unix socket too: glommio's own unix listener cannot be made
-    /// from a descriptor, and to accept, receive and send the ring asks for no address.
+    /// Converts to a glommio listener for the executor of the current thread.
+    ///
+    /// A Unix socket is returned as a `TcpListener` too, because glommio's Unix listener cannot be created
+    /// from a descriptor. This works because accepting, receiving and sending through io_uring do not use the
+    /// address.
     pub fn into_glommio(self) -> TcpListener {
         let descriptor = self.0.into_raw_fd();
-        // SAFETY: the descriptor is a listening stream socket that nobody else owns; glommio closes it.
+        // SAFETY: The descriptor is a listening stream socket with no other owner. glommio takes ownership
+        // and closes it.
         unsafe { TcpListener::from_raw_fd(descriptor) }
     }
 }
 
-/// Has the kernel close all that is open but standard input, output and error when another program begins in this process.
+/// Sets close-on-exec on all open file descriptors except standard input, output and error.
 ///
-/// Connections that glommio accepts would stay open: their other ends would go on talking, and nobody would listen.
+/// Call this before the process re-executes itself. Connections that glommio accepted would otherwise stay
+/// open, and their peers would keep sending to sockets that the new program never reads.
+///
+/// # Errors
+///
+/// Returns an error if `/proc/self/fd` cannot be read.
 pub fn close_on_exec() -> io::Result<()> {
     for entry in std::fs::read_dir("/proc/self/fd")? {
         let number = entry?.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok());
         let Some(number) = number.filter(|number| *number > 2) else { continue };
-        // SAFETY: the number is used for this one call, which fails if another thread has closed it since.
+        // SAFETY: The descriptor is used only for the next call, which fails harmlessly if another thread has
+        // closed it.
         let descriptor = unsafe { BorrowedFd::borrow_raw(number) };
         let _ = fcntl_setfd(descriptor, FdFlags::CLOEXEC);
     }
     Ok(())
 }
 
-/// A listener of the standard library's.
+/// A standard library listener of either address family.
 #[derive(Debug)]
 pub enum StdListener {
-    /// IP.
+    /// A TCP listener.
     Tcp(std::net::TcpListener),
-    /// A name in the file system.
+    /// A Unix domain socket listener.
     Unix(UnixListener),
 }
 
-/// Whether `path` is a socket that nobody listens on.
+/// Returns whether `path` is a socket on which no process is listening.
 fn is_left_over(path: &Path, address: &SockAddr) -> io::Result<bool> {
     use std::os::unix::fs::FileTypeExt;
     let is_socket = path.symlink_metadata()?.file_type().is_socket();
@@ -129,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_taken_once_unless_it_is_shared_on_purpose() {
+    fn port_can_be_bound_twice_only_with_reuse_port() {
         let free: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let first = Listener::bind(free, false).unwrap();
         let address = first.local_address().unwrap();
@@ -140,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_keeps_little_for_a_client_that_does_not_read() {
+    fn accepted_connections_inherit_the_unsent_bytes_limit() {
         let listener = Listener::bind(([127, 0, 0, 1], 0).into(), false).unwrap();
         let _deaf = std::net::TcpStream::connect(listener.local_address().unwrap()).unwrap();
         listener.0.set_nonblocking(false).unwrap();
@@ -149,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_taken_once_and_again_when_its_server_is_gone() {
+    fn unix_socket_path_is_reused_only_when_stale() {
         let path = std::env::temp_dir().join(format!("kontiki-listen-{}", std::process::id()));
         let _ = std::fs::remove_file(&path);
         let first = Listener::bind_unix(&path).unwrap();
@@ -158,15 +196,15 @@ mod tests {
         drop(first);
         assert!(matches!(Listener::bind_unix(&path).unwrap().into_std(), Ok(StdListener::Unix(_))));
         std::fs::remove_file(&path).unwrap();
-        std::fs::write(&path, "somebody's").unwrap();
+        std::fs::write(&path, "a regular file").unwrap();
         assert!(in_use(&path));
         std::fs::remove_file(&path).unwrap();
     }
 
-    /// A member that had installed the state of another one stayed deaf: the leader wrote into a connection of the process
-    /// before.
+    /// A member re-executes itself after it installs a snapshot. If a connection survived that, the leader
+    /// would keep writing to it and the member would receive nothing.
     #[test]
-    fn no_connection_outlives_the_program() {
+    fn close_on_exec_is_set_on_open_sockets() {
         let (one, _other) = std::os::unix::net::UnixStream::pair().unwrap();
         fcntl_setfd(&one, FdFlags::empty()).unwrap();
         close_on_exec().unwrap();

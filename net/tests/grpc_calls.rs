@@ -1,4 +1,5 @@
-//! What a client of etcd's plain port sees of single calls: each row of grpc-go's behaviour that we promise to keep.
+//! Tests of individual gRPC calls as a client sees them. They cover the behaviour of grpc-go on etcd's
+//! plaintext port that Kontiki reproduces.
 
 mod support;
 
@@ -12,7 +13,7 @@ use support::*;
 const HEAD: &str = ":status=200, content-type=application/grpc";
 const OK: &str = "grpc-status=0, grpc-message= end";
 
-/// One call, alone on a connection; `expected` without the client's own lines.
+/// Sends `bytes` on a new connection, and compares the resulting events and frames with `expected`.
 #[track_caller]
 fn check(bytes: impl FnOnce(&mut Client) -> Vec<u8>, expected: &[&str]) {
     let mut client = Client::new();
@@ -22,7 +23,7 @@ fn check(bytes: impl FnOnce(&mut Client) -> Vec<u8>, expected: &[&str]) {
 }
 
 #[test]
-fn a_unary_call() {
+fn unary_call_gets_headers_a_message_and_trailers() {
     check(
         |client| client.call(1, "/t.T/Echo", &[], b"hi"),
         &[
@@ -35,13 +36,14 @@ fn a_unary_call() {
 }
 
 #[test]
-fn the_bytes_of_an_answer() {
+fn empty_response_takes_37_bytes_once_headers_are_indexed() {
     let mut client = Client::new();
     let first = client.call(1, "/t.T/Echo", &[], b"");
     client.feed(&first);
     let second = client.call(3, "/t.T/Echo", &[], b"");
     client.poll(&mut &second[..]);
-    // Headers 88 c0, an empty message, trailers bf be: 37 bytes in all.
+    // The headers are 88 c0 and the trailers are bf be. With an empty message, the three frames take 37
+    // bytes.
     let expected = [
         &[0, 0, 2, 1, 4, 0, 0, 0, 3, 0x88, 0xc0][..],
         &[0, 0, 5, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0],
@@ -51,7 +53,7 @@ fn the_bytes_of_an_answer() {
 }
 
 #[test]
-fn a_message_must_be_complete_in_time() {
+fn incomplete_unary_request_times_out() {
     let mut client = Client::new();
     let message = grpc(b"slow");
     for (stream, sent) in [(1, &message[..]), (3, &message[..6]), (5, &message[..0])] {
@@ -61,7 +63,8 @@ fn a_message_must_be_complete_in_time() {
     let chat = client.headers(7, "/t.T/Chat", &[], 0);
     client.feed(&chat);
     client.lines.clear();
-    // A byte now and then is not enough; and a stream of messages may be silent for ever.
+    // An occasional byte does not extend the deadline. A streaming call with no partial message never times
+    // out.
     client.wait(abuse::MESSAGE_TIME_MAX / 2);
     client.feed(&data(3, &message[6..7], 0));
     client.wait(abuse::MESSAGE_TIME_MAX / 2);
@@ -70,16 +73,16 @@ fn a_message_must_be_complete_in_time() {
     assert_eq!(client.server.take_limit(), Some(abuse::MESSAGE_LATE));
 }
 
-/// Which is within the limit for each message of a stream, and between them there is none.
+/// The timeout applies to each message separately, and does not run between messages.
 #[test]
-fn a_message_of_a_stream_must_be_complete_in_time() {
+fn incomplete_message_on_a_stream_times_out() {
     let mut client = Client::new();
     let message = grpc(b"slow");
     let (half, rest) = message.split_at(6);
     let [fields, other] = [1, 3].map(|stream| client.headers(stream, "/t.T/Chat", &[], 0));
     client.feed(&[fields, data(1, half, 0), other].concat());
     for _ in 0..4 {
-        // The end of one message and half of the next.
+        // Complete one message and send half of the next.
         client.wait(abuse::MESSAGE_TIME_MAX - Duration::from_secs(1));
         client.feed(&data(1, &[rest, half].concat(), 0));
     }
@@ -88,7 +91,7 @@ fn a_message_of_a_stream_must_be_complete_in_time() {
     client.wait(4 * abuse::MESSAGE_TIME_MAX);
     assert_eq!(client.server.take_limit(), None);
     client.lines.clear();
-    // Not even its prefix is complete.
+    // An incomplete prefix also starts the timeout.
     client.feed(&data(3, &half[..2], 0));
     client.wait(abuse::MESSAGE_TIME_MAX);
     let late = "200, content-type=application/grpc, grpc-status=4, grpc-message=message timeout end";
@@ -108,7 +111,7 @@ fn calls_are_counted_however_they_end() {
     bytes.extend(reset(3));
     bytes.extend(client.headers(5, "/t.T/Chat", &[], 0));
     bytes.extend(data(5, &[grpc(b"ab"), grpc(b"c")].concat(), 0));
-    // Neither is known to the layer above: no message, no such method.
+    // These two calls are not counted, because one has an unknown method and the other has no message.
     bytes.extend(client.call(7, "/t.T/Nope", &[], b""));
     bytes.extend([client.headers(9, "/t.T/Echo", &[], 0), data(9, &[], flag::END_STREAM)].concat());
     client.feed(&bytes);
@@ -126,7 +129,7 @@ fn calls_are_counted_however_they_end() {
 }
 
 #[test]
-fn a_person_gets_a_text() {
+fn plain_get_request_receives_an_explanation() {
     let mut client = Client::new();
     let head = client.headers(1, "/health", &[(":method", "GET"), ("content-type", "")], flag::END_STREAM);
     client.feed(&head);
@@ -144,7 +147,7 @@ fn a_person_gets_a_text() {
 }
 
 #[test]
-fn refused_by_fields() {
+fn calls_with_invalid_headers_are_rejected_like_grpc_go() {
     let check = |path: &'static str, more: &[(&'static str, &str)], expected: &str| {
         let early = !expected.starts_with("200");
         let line = format!("< headers 1 :status={expected} end");
@@ -206,7 +209,7 @@ fn missing_te_is_accepted_and_subtypes_are_echoed() {
 }
 
 #[test]
-fn bodies_that_are_no_message() {
+fn malformed_request_bodies_fail_with_grpc_go_errors() {
     let check = |body: &[u8], code: u8, text: &str| {
         let line = format!("< headers 1 {HEAD}, grpc-status={code}, grpc-message={text} end");
         check(|c| [c.headers(1, "/t.T/Echo", &[], 0), data(1, body, flag::END_STREAM)].concat(), &[&line]);
@@ -220,13 +223,13 @@ fn bodies_that_are_no_message() {
 }
 
 #[test]
-fn a_request_that_ends_with_its_headers() {
+fn request_without_a_body_fails_with_eof() {
     let line = format!("< headers 1 {HEAD}, grpc-status=2, grpc-message=EOF end");
     check(|client| client.headers(1, "/t.T/Echo", &[], flag::END_STREAM), &[&line]);
 }
 
 #[test]
-fn the_first_of_two_messages_counts() {
+fn unary_call_uses_only_the_first_message() {
     let answer = [
         "! request 1 \"one\"",
         &format!("< headers 1 {HEAD}"),
@@ -243,7 +246,7 @@ fn the_first_of_two_messages_counts() {
 }
 
 #[test]
-fn a_message_over_many_frames() {
+fn message_split_across_frames_is_reassembled() {
     let body = grpc(&[b'm'; 100]);
     for size in [1, 3, 5, 7, 50, 104] {
         let mut client = Client::new();
@@ -259,7 +262,7 @@ fn a_message_over_many_frames() {
 }
 
 #[test]
-fn an_answer_before_the_end_of_the_request_is_followed_by_a_reset_unless_the_end_comes() {
+fn early_response_is_followed_by_a_reset_unless_the_request_ends() {
     let mut client = Client::new();
     let bytes = [client.headers(1, "/t.T/Echo", &[], 0), data(1, &grpc(b""), 0)].concat();
     client.feed(&bytes);
@@ -279,7 +282,7 @@ fn an_answer_before_the_end_of_the_request_is_followed_by_a_reset_unless_the_end
 }
 
 #[test]
-fn gzip_both_ways() {
+fn gzip_request_gets_a_gzip_response() {
     let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     std::io::Write::write_all(&mut packed, &[b'z'; 1000]).unwrap();
     let mut body = grpc(&packed.finish().unwrap());
@@ -300,7 +303,7 @@ fn gzip_both_ways() {
 }
 
 #[test]
-fn a_gzip_bomb_is_refused() {
+fn message_too_large_after_decompression_is_rejected() {
     let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     std::io::Write::write_all(&mut packed, &vec![0; 4 << 20]).unwrap();
     let mut body = grpc(&packed.finish().unwrap());
@@ -324,14 +327,14 @@ fn errors_end_a_call_in_one_frame_and_are_percent_encoded() {
     client.feed(&bytes);
     let call = client.calls[0];
     assert!(client.server.reply_error(call, &Status::new(Code::InvalidArgument, "100% ä")));
-    assert!(!client.server.reply_error(call, &Status::OK), "answered twice");
+    assert!(!client.server.reply_error(call, &Status::OK), "a call must not be finished twice");
     client.flush();
     let line = format!("< headers 1 {HEAD}, grpc-status=3, grpc-message=100%25 %C3%A4 end");
     client.expect(&["! request 1 \"\"", &line]);
 }
 
 #[test]
-fn deadlines_are_kept() {
+fn call_is_cancelled_when_its_deadline_expires() {
     let mut client = Client::new();
     let bytes = client.call(1, "/t.T/Hold", &[("grpc-timeout", "50m")], b"");
     client.feed(&bytes);
@@ -341,13 +344,16 @@ fn deadlines_are_kept() {
     client.wait(Duration::from_millis(1));
     let line = format!("< headers 1 {HEAD}, grpc-status=4, grpc-message=context deadline exceeded end");
     client.expect(&["! cancelled 1", &line]);
-    assert!(!client.server.reply_unary(client.calls[0], |_| {}), "too late");
+    assert!(
+        !client.server.reply_unary(client.calls[0], |_| {}),
+        "a reply after the deadline must be ignored"
+    );
     client.flush();
     client.expect(&[]);
 }
 
 #[test]
-fn a_deadline_before_the_message_is_not_reported() {
+fn call_that_expires_before_its_message_produces_no_event() {
     let mut client = Client::new();
     let head = client.headers(1, "/t.T/Hold", &[("grpc-timeout", "1S")], 0);
     client.feed(&head);
@@ -357,7 +363,7 @@ fn a_deadline_before_the_message_is_not_reported() {
 }
 
 #[test]
-fn a_reset_cancels() {
+fn stream_reset_cancels_the_call() {
     let mut client = Client::new();
     let bytes = [client.call(1, "/t.T/Hold", &[], b""), reset(1)].concat();
     client.feed(&bytes);
@@ -367,7 +373,7 @@ fn a_reset_cancels() {
 }
 
 #[test]
-fn a_chat() {
+fn bidirectional_stream_delivers_messages_across_frame_boundaries() {
     let mut client = Client::new();
     let head = client.headers(1, "/t.T/Chat", &[], 0);
     client.feed(&head);
@@ -391,13 +397,13 @@ fn a_chat() {
 }
 
 #[test]
-fn a_chat_that_always_leaves_a_rest_does_not_grow() {
+fn stream_buffer_stays_small_when_frames_end_inside_messages() {
     let mut client = Client::new();
     client.feed(&[settings(&[(4, 1 << 30)]), window(0, 1 << 30)].concat());
     let head = client.headers(1, "/t.T/Chat", &[], 0);
     client.feed(&head);
     let body = grpc(&[b'c'; 1000]).repeat(1000);
-    // Frames of 1004 bytes never end where a message of 1005 does.
+    // A frame has 1004 bytes and a message 1005, so every frame ends inside a message.
     for part in body.chunks(1004) {
         client.feed(&data(1, part, 0));
         assert!(client.server.memory_bytes() < 40_000);
@@ -406,7 +412,7 @@ fn a_chat_that_always_leaves_a_rest_does_not_grow() {
 }
 
 #[test]
-fn a_chat_that_breaks_off() {
+fn stream_that_ends_inside_a_message_fails() {
     let mut client = Client::new();
     let head = client.headers(1, "/t.T/Chat", &[], 0);
     client.feed(&[head, data(1, &[0, 0, 0, 0, 1], flag::END_STREAM)].concat());
@@ -415,7 +421,7 @@ fn a_chat_that_breaks_off() {
 }
 
 #[test]
-fn an_answer_larger_than_the_windows_is_never_assembled() {
+fn large_response_is_never_buffered_in_full() {
     let mut client = Client::new();
     client.feed(&settings(&[(4, 1 << 20)]));
     const LEN: u32 = 5 << 20;
@@ -433,7 +439,7 @@ fn an_answer_larger_than_the_windows_is_never_assembled() {
 }
 
 #[test]
-fn long_answers_share_the_connection() {
+fn large_responses_share_the_connection_window() {
     let mut client = Client::new();
     client.feed(&settings(&[(4, 1 << 30)]));
     let len = (1u32 << 20).to_be_bytes();
@@ -449,7 +455,7 @@ fn long_answers_share_the_connection() {
 }
 
 #[test]
-fn an_error_inside_a_message_resets() {
+fn error_in_the_middle_of_a_message_resets_the_stream() {
     let mut client = Client::new();
     let bytes = client.call(1, "/t.T/Big", &[], &(1u32 << 20).to_be_bytes());
     client.feed(&bytes);
@@ -461,7 +467,7 @@ fn an_error_inside_a_message_resets() {
 }
 
 #[test]
-fn big_uploads_find_their_windows_open() {
+fn large_request_never_waits_for_a_window() {
     let mut client = Client::new();
     let message = vec![b'u'; 2_000_000];
     let body = grpc(&message);
@@ -484,7 +490,7 @@ fn big_uploads_find_their_windows_open() {
 }
 
 #[test]
-fn partial_requests_are_bounded_by_the_ledger() {
+fn partial_requests_are_bounded_by_the_memory_limit() {
     let mut client = Client::new();
     let mut part = vec![0, 0, 0x1f, 0, 0];
     part.resize(16_384, 0);
@@ -500,7 +506,7 @@ fn partial_requests_are_bounded_by_the_ledger() {
         }
     }
     let lines = client.transcript();
-    assert!(lines.contains("grpc-status=8") || lines.contains("code 7"), "nothing was refused");
+    assert!(lines.contains("grpc-status=8") || lines.contains("code 7"), "no stream or message was rejected");
 }
 
 #[test]
@@ -513,9 +519,9 @@ fn trailers_end_a_request() {
     assert_eq!(client.server.stream_count(), 0);
 }
 
-/// One page is told of when all of its body is there; others do not wait for it.
+/// A request with an incomplete body must not delay the requests after it.
 #[test]
-fn pages_come_with_their_bodies() {
+fn http_request_is_reported_when_its_body_is_complete() {
     let mut client = Client::with(Config { http: h2::Config { is_web: true, ..config().http }, ..config() });
     let json = [("content-type", "application/json"), ("grpc-metadata-token", "t")];
     let head = client.headers(1, "/v3/kv/range", &json, 0);
@@ -523,10 +529,10 @@ fn pages_come_with_their_bodies() {
     assert_eq!(client.server.poll_page(), None);
     let get = client.headers(3, "/health", &[(":method", "GET"), ("content-type", "")], flag::END_STREAM);
     client.feed(&get);
-    let health = client.server.poll_page().expect("it has no body");
+    let health = client.server.poll_page().expect("a request without a body is complete");
     assert_eq!((&*health.method, &*health.target, client.server.poll_page()), ("GET", "/health", None));
     client.feed(&data(1, b":\"\"}", flag::END_STREAM));
-    let range = client.server.poll_page().expect("its body has ended");
+    let range = client.server.poll_page().expect("the body has ended");
     assert_eq!(range.body, b"{\"key\":\"\"}");
     assert_eq!(range.credentials, [("grpc-metadata-token", b"t".to_vec())]);
     client.lines.clear();
@@ -535,12 +541,12 @@ fn pages_come_with_their_bodies() {
     client.server.end_page(range.call);
     client.flush();
     client.expect(&["< headers 1 :status=200", "< data 1 \"{}\\n\"", "< data 1 \"\" end"]);
-    assert!(!client.server.push_page(range.call, b"more"), "it is over");
+    assert!(!client.server.push_page(range.call, b"more"), "the response has already ended");
 }
 
-/// What nobody completes, takes back or may send is held neither for long nor without end.
+/// A reset releases the body's memory, and an oversized body is cut off.
 #[test]
-fn bodies_of_pages_are_bounded() {
+fn http_request_bodies_use_bounded_memory() {
     let mut client = Client::with(Config { http: h2::Config { is_web: true, ..config().http }, ..config() });
     client.feed(&hello());
     let json = [("content-type", "application/json")];
@@ -558,7 +564,9 @@ fn bodies_of_pages_are_bounded() {
         sent += 16 << 10;
         match client.server.poll_page() {
             Some(page) => break page,
-            None => assert!(sent <= 2 * config().message_len_max, "{sent} bytes and no end"),
+            None => {
+                assert!(sent <= 2 * config().message_len_max, "the body was not cut off after {sent} bytes")
+            }
         }
     };
     assert_eq!(page.body.len(), sent);

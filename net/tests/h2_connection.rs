@@ -1,5 +1,5 @@
-//! What a peer sees of the connection itself: handshake, limits, timeouts, shutdown; and that no bytes whatever, cut
-//! anywhere, make it panic, hang or grow.
+//! Tests of connection-level behaviour: the handshake, limits, timeouts and shutdown. They also check that no
+//! input, however it is split, makes the server panic, hang or use unbounded memory.
 
 mod support;
 
@@ -12,12 +12,13 @@ use support::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Feeds `bytes` after the handshake; the connection must end with this GOAWAY.
+/// Feeds `bytes` after the handshake, and asserts that the connection ends with a GOAWAY that has this code
+/// and text.
 #[track_caller]
 fn dies(bytes: &[u8], code: u32, text: &str) {
     let mut client = Client::new();
     client.feed(bytes);
-    assert!(client.error.is_some(), "still alive: {:?}", client.lines);
+    assert!(client.error.is_some(), "the connection is still open: {:?}", client.lines);
     let last = client.lines.last().unwrap();
     assert!(last.ends_with(&format!("code {code} {text}")), "{last}");
     client.lines.clear();
@@ -26,7 +27,7 @@ fn dies(bytes: &[u8], code: u32, text: &str) {
 }
 
 #[test]
-fn handshake_is_etcds() {
+fn handshake_matches_etcd() {
     let mut client = Client::with(config());
     client.feed(&hello());
     client.expect(&["< settings [0, 5, 0, 0, 64, 0]", "< settings ack"]);
@@ -43,7 +44,7 @@ fn handshake_is_etcds() {
 }
 
 #[test]
-fn bad_beginnings() {
+fn invalid_preface_or_first_frame_closes_the_connection() {
     let check = |bytes: &[u8], code: u32| {
         let mut client = Client::with(config());
         client.feed(bytes);
@@ -57,14 +58,14 @@ fn bad_beginnings() {
 }
 
 #[test]
-fn ping_is_answered() {
+fn ping_is_acknowledged() {
     let mut client = Client::new();
     client.feed(&ping());
     client.expect(&["< ping ack [112, 105, 110, 103, 112, 105, 110, 103]"]);
 }
 
 #[test]
-fn too_many_pings() {
+fn frequent_pings_without_responses_close_the_connection() {
     let pings = |count: usize| ping().repeat(count);
     let mut client = Client::new();
     client.feed(&pings(3));
@@ -72,12 +73,12 @@ fn too_many_pings() {
     client.feed(&pings(1));
     assert_eq!(client.lines.last().unwrap(), "< goaway last 0 code 11 too_many_pings");
 
-    // Go's web server, which serves etcd's TLS ports, has no such rule.
+    // The PING policy does not apply to connections that also serve plain HTTP.
     let mut client = Client::of_web();
     client.feed(&pings(500));
     assert!(client.error.is_none());
 
-    // With a call waiting in silence, five seconds are enough ...
+    // While a call is open, one PING every five seconds is allowed.
     let mut client = Client::new();
     let call = client.call(1, "/t.T/Hold", &[], b"");
     client.feed(&call);
@@ -87,9 +88,9 @@ fn too_many_pings() {
     }
     assert!(client.error.is_none());
     client.feed(&pings(4));
-    assert!(client.error.is_some(), "and less is not");
+    assert!(client.error.is_some(), "more frequent PINGs must close the connection");
 
-    // A Go client sends one per call; each is forgiven by the answer before it.
+    // A Go client sends a PING with every call. Each is allowed because a response precedes it.
     let mut client = Client::new();
     for stream in (1..2000).step_by(2) {
         let bytes = [client.call(stream, "/t.T/Echo", &[], b""), ping(), window(0, 5)].concat();
@@ -99,7 +100,7 @@ fn too_many_pings() {
 }
 
 #[test]
-fn floods_end_the_connection() {
+fn exceeding_a_frame_limit_closes_the_connection() {
     let calm = 11;
     dies(&settings(&[]).repeat(abuse::SETTINGS_COUNT_MAX as usize), calm, "too_many_settings");
     let mut client = Client::new();
@@ -109,7 +110,7 @@ fn floods_end_the_connection() {
         resets.extend(reset(2 * n + 1));
     }
     dies(&resets, calm, "too_many_resets");
-    // The same through errors we must answer with a reset ("made you reset").
+    // Resets that the server sends because of stream errors count towards the same limit.
     let mut bad_updates = Vec::new();
     let mut client = Client::new();
     for n in 0..=abuse::RESET_COUNT_FREE + abuse::RESET_COUNT_MAX {
@@ -131,14 +132,15 @@ fn floods_end_the_connection() {
 }
 
 #[test]
-fn frames_for_streams_that_are_gone_are_no_work() {
+fn frames_for_closed_streams_count_as_idle() {
     let mut client = Client::new();
     let mut bytes = client.call(1, "/t.T/Echo", &[], b"");
     for _ in 0..1100 {
         bytes.extend(data(1, b"x", 0));
     }
     client.feed(&bytes);
-    // The first one is a stream error, for the stream was closed in good order; that resets it.
+    // The stream closed normally, so the first frame is a stream error and causes a reset. The others count
+    // as idle frames.
     assert_eq!(client.error.unwrap().text, "too_many_idle_frames");
     let mut client = Client::new();
     let head = client.headers(1, "/t.T/Hold", &[], 0);
@@ -149,7 +151,7 @@ fn frames_for_streams_that_are_gone_are_no_work() {
 }
 
 #[test]
-fn a_client_that_ignores_the_stream_limit_is_ended() {
+fn client_that_ignores_the_stream_limit_is_disconnected() {
     let mut limited = config();
     limited.http.max_concurrent_streams = Some(1);
     let mut client = Client::with(limited);
@@ -168,7 +170,7 @@ fn a_client_that_ignores_the_stream_limit_is_ended() {
 }
 
 #[test]
-fn every_limit_has_a_cure() {
+fn every_limit_has_a_specific_remedy() {
     let unknown = abuse::cure("some protocol error");
     for limit in [
         "too_many_resets",
@@ -194,7 +196,7 @@ fn every_limit_has_a_cure() {
 }
 
 #[test]
-fn ending_a_thousand_old_calls_at_once_is_no_flood() {
+fn cancelling_many_established_calls_is_allowed() {
     let mut client = Client::new();
     for n in 0..1000 {
         let head = client.headers(2 * n + 1, "/t.T/Chat", &[], 0);
@@ -208,9 +210,10 @@ fn ending_a_thousand_old_calls_at_once_is_no_flood() {
     assert_eq!(client.server.memory_bytes(), 0);
 }
 
-/// Found by review: a service with short deadlines lost its watches while there was no leader.
+/// While there is no leader, a client with short deadlines cancels many calls. It must not lose its
+/// connection, and the watches on it, because of that.
 #[test]
-fn calls_that_run_out_are_no_flood() {
+fn cancelling_calls_after_short_deadlines_is_allowed() {
     let mut client = Client::new();
     for n in 0..400 {
         let head = client.headers(2 * n + 1, "/t.T/Chat", &[], 0);
@@ -224,13 +227,13 @@ fn calls_that_run_out_are_no_flood() {
 }
 
 #[test]
-fn a_header_list_too_large_resets_and_nine_kilobytes_do_not() {
+fn oversized_header_list_resets_the_stream_but_nine_kib_is_accepted() {
     let mut client = Client::new();
     let nine = "v".repeat(9 << 10);
     let bytes = client.call(1, "/t.T/Hold", &[("x-long", &nine)], b"");
     client.feed(&bytes);
     client.expect(&["! request 1 \"\""]);
-    // An entry of 4000 bytes in the table, then a hundred references to it.
+    // This block decodes to more than the header list limit.
     let mut block = vec![0x40, 1, b'a', 0x7f, 0xa1, 0x1e];
     block.resize(block.len() + 4000, b'x');
     block.extend([0xbe; 100]);
@@ -240,7 +243,7 @@ fn a_header_list_too_large_resets_and_nine_kilobytes_do_not() {
 }
 
 #[test]
-fn protocol_errors() {
+fn protocol_errors_close_the_connection() {
     let head = Client::new().headers(1, "/t.T/Hold", &[], 0);
     let body = Client::new().call(1, "/t.T/Echo", &[], b"");
     let after = |bytes: Vec<u8>| [head.clone(), bytes].concat();
@@ -262,7 +265,7 @@ fn protocol_errors() {
 }
 
 #[test]
-fn stream_errors_leave_the_connection_alone() {
+fn stream_errors_do_not_close_the_connection() {
     let check = |bytes: &[u8], expected: &[&str]| {
         let mut client = Client::new();
         let head = client.headers(1, "/t.T/Chat", &[("content-length", "3")], 0);
@@ -285,7 +288,7 @@ fn stream_errors_leave_the_connection_alone() {
 }
 
 #[test]
-fn frames_for_a_closed_stream() {
+fn closed_stream_ignores_control_frames_and_resets_once_on_data() {
     let mut client = Client::new();
     let bytes = client.call(1, "/t.T/Echo", &[], b"");
     client.feed(&bytes);
@@ -299,7 +302,7 @@ fn frames_for_a_closed_stream() {
 }
 
 #[test]
-fn timeouts() {
+fn handshake_header_and_write_timeouts_close_the_connection() {
     let mut client = Client::with(config());
     client.feed(&hello()[..10]);
     client.wait(10 * SECOND - Duration::from_nanos(1));
@@ -314,7 +317,8 @@ fn timeouts() {
 
     let mut client = Client::new();
     client.poll(&mut &ping()[..]);
-    // After a silence, output that has just been made does not count as stalled.
+    // The stall timer starts when pending output is first observed, however long the connection was idle
+    // before.
     client.now += 200 * SECOND;
     client.server.handle_timeout(client.now).unwrap();
     client.now += 120 * SECOND;
@@ -322,7 +326,7 @@ fn timeouts() {
 }
 
 #[test]
-fn keepalive() {
+fn unacknowledged_keepalive_ping_closes_the_connection() {
     let mut client = Client::new();
     let start = client.now;
     assert_eq!(client.server.next_timeout(), Some(start + 7200 * SECOND));
@@ -350,7 +354,7 @@ fn graceful_shutdown_takes_two_steps() {
         "< goaway last 2147483647 code 0 graceful_stop",
         "< ping [107, 111, 110, 116, 105, 107, 105, 0]",
     ]);
-    // A call that crossed the announcement is still served.
+    // A call that the client sent before it saw the first GOAWAY is still served.
     let crossed = client.call(3, "/t.T/Echo", &[], b"");
     client.feed(&crossed);
     client.transcript();
@@ -377,7 +381,7 @@ fn shutdown_does_not_wait_forever() {
 #[test]
 fn unread_output_stops_the_input() {
     let mut client = Client::new();
-    // Acks nobody reads: after a hundred of them the rest stays where it is.
+    // Unread control replies pause input processing, but only once there are more than 100 of them.
     let acks = settings(&[]).repeat(60);
     let mut input = &acks[..];
     client.poll(&mut input);
@@ -397,7 +401,7 @@ fn unread_output_stops_the_input() {
     assert!(input.len() < left);
 }
 
-/// A conversation that touches most of the code.
+/// Returns client input that exercises most of the server's code paths.
 fn conversation() -> Vec<u8> {
     let mut client = Client::with(config());
     let mut bytes = hello();
@@ -420,8 +424,8 @@ fn conversation() -> Vec<u8> {
     bytes
 }
 
-/// The events in order, and the field blocks sent, by stream: how frames interleave and where windows cut a body
-/// depends on when the bytes come.
+/// Returns the events in order, and the HEADERS frames sorted by stream. Other frames are left out, because
+/// their order and size depend on how the input is split.
 fn heard(client: &mut Client) -> (Vec<String>, Vec<String>) {
     let (events, frames): (Vec<String>, Vec<String>) =
         std::mem::take(&mut client.lines).into_iter().partition(|line| line.starts_with('!'));
@@ -431,7 +435,7 @@ fn heard(client: &mut Client) -> (Vec<String>, Vec<String>) {
 }
 
 #[test]
-fn a_conversation_cut_at_every_byte_is_the_same() {
+fn result_does_not_depend_on_how_the_input_is_split() {
     let bytes = conversation();
     let mut whole = Client::with(config());
     whole.feed(&bytes);
@@ -456,7 +460,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn damaged_conversations_never_panic(
+    fn corrupted_input_never_panics(
         damage in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
         cuts in proptest::collection::vec(any::<prop::sample::Index>(), 0..8),
     ) {
@@ -490,13 +494,13 @@ proptest! {
     }
 
     #[test]
-    fn any_order_of_sane_steps_leaves_nothing_behind(
+    fn any_sequence_of_valid_actions_releases_all_memory(
         steps in proptest::collection::vec((0u8..14, 0u32..40, any::<u16>()), 0..150),
     ) {
         let mut client = Client::new();
         let mut opened = 0;
         for (step, stream, number) in steps {
-            // Streams never opened would end the connection at once.
+            // Use only opened streams, because a frame for any other would close the connection.
             let stream = (2 * stream + 1).min(opened.max(1));
             let step = if opened == 0 { step % 5 } else { step };
             take_step(&mut client, step, stream, number, &mut opened);
@@ -517,7 +521,8 @@ proptest! {
     }
 }
 
-/// One of the things a client, the caller or time may do next.
+/// Performs one action, selected by `step`: the client sends a frame, the service layer responds, or time
+/// passes.
 fn take_step(client: &mut Client, step: u8, stream: u32, number: u16, opened: &mut u32) {
     let body = grpc(&u32::from(number).to_be_bytes().repeat(1 + usize::from(number % 64)));
     let next = *opened + 2 - u32::from(*opened == 0);

@@ -1,5 +1,6 @@
-//! Recorded HPACK stories of other encoders (see `fixtures/hpack/README.md`) decode to the fields they were made of,
-//! and our encoder's form of those fields decodes back.
+//! Tests HPACK against *stories*: sequences of header blocks recorded from an independent encoder (see
+//! `fixtures/hpack/README.md`). Each block must decode to its original fields, and those fields must survive
+//! a round trip through Kontiki's encoder.
 
 use net::hpack::encode::Field;
 use net::hpack::{Decoder, Encoder, FieldList};
@@ -16,7 +17,7 @@ fn recorded_stories_decode() {
             stories += 1;
         }
     }
-    assert!(stories >= 5, "{stories} stories found");
+    assert!(stories >= 5, "found only {stories} stories");
 }
 
 fn check(name: &str, story: &str) {
@@ -35,7 +36,7 @@ fn check(name: &str, story: &str) {
             again.iter().map(|(name, value)| (&*name.clone().leak(), &value[..])).collect();
         encoder.encode(&as_fields, &mut block);
         mirror.decode(&block, &mut fields).unwrap();
-        assert_eq!(lines(&fields), expected, "{name}: encoded again");
+        assert_eq!(lines(&fields), expected, "{name}: after re-encoding");
     }
 }
 

@@ -1,4 +1,7 @@
-//! The Auth service. Its requests enter the log in the engine's words, with hashes in the place of passwords.
+//! Messages of the Auth service.
+//!
+//! Requests are converted to the engine's [`AuthRequest`] and written to the Raft log. Passwords are hashed
+//! or verified before that, so a plain-text password never reaches the log.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -18,25 +21,26 @@ use crate::pb::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse,
 };
 
-/// A request that was read: what [`AuthRequest`] borrows from.
+/// A decoded Auth request. It owns the data that an [`AuthRequest`] borrows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// Which.
+    /// The method that was called.
     pub method: Method,
-    /// Of the user, or of the role.
+    /// The name of the user or role.
     pub name: String,
-    /// The role of a user, a password that is hashed, letters for a token, or the first of some keys.
+    /// The second argument, whose meaning depends on the method: a role name, a password hash, the random
+    /// letters of a simple token, or the first key of a range.
     second: Vec<u8>,
     range_end: Vec<u8>,
-    /// What a password fitted.
+    /// For `Authenticate`, the hash that the password is verified against.
     hash: Vec<u8>,
     no_password: bool,
     permission: Option<Permission>,
-    /// The password as it was sent, if it is to be hashed or compared first.
+    /// The plain-text password, if it must be hashed or verified before the request is proposed.
     pub password: Option<String>,
 }
 
-/// Whether a method is one of this service.
+/// Returns whether a method belongs to the Auth service.
 pub fn is_auth(method: Method) -> bool {
     use Method::*;
     matches!(
@@ -61,7 +65,12 @@ pub fn is_auth(method: Method) -> bool {
     )
 }
 
-/// Reads a request of the service.
+/// Decodes a request of the Auth service. `method` must satisfy [`is_auth`].
+///
+/// # Errors
+///
+/// Returns [`RpcError`] if the message is malformed, or if the hashed password of a `UserChangePassword`
+/// request is not valid base64.
 pub fn decode(method: Method, message: &[u8]) -> Result<Asked, Refusal> {
     let mut asked = Asked {
         method,
@@ -86,13 +95,13 @@ pub fn decode(method: Method, message: &[u8]) -> Result<Asked, Refusal> {
         }
         Method::AuthUserChangePassword => {
             let request: AuthUserChangePasswordRequest = pb::decode(message)?;
-            // As in etcd, a hash of the client's own counts where there is no password.
+            // As in etcd, a hash supplied by the client is used if the password is empty.
             let hash = BASE64_STANDARD.decode(request.hashed_password);
             asked.second = hash.map_err(|_| ApiError::NoPasswordUser)?;
             (asked.name, asked.password) =
                 (request.name, Some(request.password).filter(|password| !password.is_empty()));
         }
-        // Both have the names of a user and a role.
+        // Both messages have the same layout: a user name and a role name.
         Method::AuthUserGrantRole | Method::AuthUserRevokeRole => {
             let request: AuthUserGrantRoleRequest = pb::decode(message)?;
             (asked.name, asked.second) = (request.user, request.role.into_bytes());
@@ -112,7 +121,7 @@ pub fn decode(method: Method, message: &[u8]) -> Result<Asked, Refusal> {
         | Method::AuthStatus
         | Method::AuthUserList
         | Method::AuthRoleList => {}
-        // All others have one name, in the same place.
+        // Every remaining request has one name in field 1, as `AuthenticateRequest` does.
         _ => asked.name = pb::decode::<AuthenticateRequest>(message)?.name,
     }
     Ok(asked)
@@ -124,17 +133,22 @@ fn permission_of(permission: authpb::Permission) -> Option<Permission> {
 }
 
 impl Asked {
-    /// Says which hash the password is compared with.
+    /// Records the hash that the password is verified against.
     pub fn with_hash(self, hash: &[u8]) -> Asked {
         Asked { hash: hash.to_vec(), ..self }
     }
 
-    /// Puts what came of the password in its place: a hash, or letters for a token.
+    /// Replaces the plain-text password with the result of processing it: the hash of a new password, or the
+    /// random letters of a simple token.
     pub fn with_outcome(self, outcome: Vec<u8>) -> Asked {
         Asked { second: outcome, password: None, ..self }
     }
 
-    /// In the engine's words.
+    /// Returns the request in the engine's representation.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `self.method` does not belong to the Auth service.
     pub fn request(&self) -> AuthRequest<'_> {
         let (name, second) = (&self.name[..], &self.second[..]);
         let text = std::str::from_utf8(second).unwrap_or_default();
@@ -156,12 +170,12 @@ impl Asked {
             Method::AuthRoleDelete => AuthRequest::RoleDelete(name),
             Method::AuthRoleGrantPermission => AuthRequest::RoleGrant(name, self.permission.clone()),
             Method::AuthRoleRevokePermission => AuthRequest::RoleRevoke(name, second, &self.range_end),
-            method => unreachable!("{method:?} is not of this service"),
+            method => unreachable!("{method:?} is not a method of the Auth service"),
         }
     }
 }
 
-/// Encodes an answer of the service.
+/// Encodes a response of the Auth service.
 pub fn answer(header: Header, answer: &AuthAnswer) -> Vec<u8> {
     let header = header.message();
     match answer {
@@ -170,7 +184,7 @@ pub fn answer(header: Header, answer: &AuthAnswer) -> Vec<u8> {
             AuthStatusResponse { header, enabled: *enabled, auth_revision: *auth_revision }.encode_to_vec()
         }
         AuthAnswer::Token(token, _) => AuthenticateResponse { header, token: token.clone() }.encode_to_vec(),
-        // Names of users and of roles stand in the same field.
+        // Lists of user names and of role names use the same field number.
         AuthAnswer::Names(names) => AuthUserListResponse { header, users: names.clone() }.encode_to_vec(),
         AuthAnswer::Permissions(permissions) => {
             let perm = permissions.iter().map(|permission| authpb::Permission {

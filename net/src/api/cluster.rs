@@ -1,6 +1,6 @@
-//! The Cluster service: the list of members, and changes of it.
+//! Messages of the Cluster service, which lists and changes the members.
 //!
-//! Headers of this service show no revision. Lists are in ascending order of id.
+//! The response headers of this service have no revision. Member lists are sorted by ascending ID.
 
 use engine::error::ApiError;
 use engine::membership::{MemberChange, id};
@@ -14,13 +14,23 @@ use crate::pb;
 use crate::pb::etcdserverpb;
 use crate::pb::wire::Malformed;
 
-/// Decodes the request of `MemberList`: whether the list must be linearizable.
+/// Decodes a `MemberList` request and returns whether the read must be linearizable.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_member_list(message: &[u8]) -> Result<bool, Malformed> {
     pb::decode(message).map(|request: etcdserverpb::MemberListRequest| request.linearizable)
 }
 
-/// Decodes the request of `MemberAdd`. The new member's id depends on the second in which it was asked for, so that whoever
-/// was removed and comes back under its old URLs is somebody else.
+/// Decodes a `MemberAdd` request and returns the new member.
+///
+/// The member ID is derived from the sorted peer URLs and `unix_seconds`, the time of the request. A member
+/// that is removed and later added with the same URLs therefore gets a new ID.
+///
+/// # Errors
+///
+/// Returns [`RpcError`] if the message is malformed, or if the peer URLs are missing or invalid.
 pub fn decode_member_add(message: &[u8], unix_seconds: u64) -> Result<Member, Refusal> {
     let request: etcdserverpb::MemberAddRequest = pb::decode(message)?;
     let urls = request.peer_ur_ls.iter().map(|url| Url::parse(url)).collect::<Result<Vec<_>, _>>();
@@ -31,17 +41,29 @@ pub fn decode_member_add(message: &[u8], unix_seconds: u64) -> Result<Member, Re
     Ok(Member { id, peer_urls, is_learner: request.is_learner, ..Member::default() })
 }
 
-/// Decodes the request of `MemberRemove`.
+/// Decodes a `MemberRemove` request.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_member_remove(message: &[u8]) -> Result<MemberChange, Malformed> {
     pb::decode(message).map(|request: etcdserverpb::MemberRemoveRequest| MemberChange::Remove(request.id))
 }
 
-/// Decodes the request of `MemberPromote`.
+/// Decodes a `MemberPromote` request.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_member_promote(message: &[u8]) -> Result<MemberChange, Malformed> {
     pb::decode(message).map(|request: etcdserverpb::MemberPromoteRequest| MemberChange::Promote(request.id))
 }
 
-/// Decodes the request of `MemberUpdate`, whose URLs etcd takes as they are.
+/// Decodes a `MemberUpdate` request. The peer URLs are passed on unchanged.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_member_update(message: &[u8]) -> Result<MemberChange, Malformed> {
     pb::decode(message).map(|request: etcdserverpb::MemberUpdateRequest| MemberChange::Update {
         id: request.id,
@@ -49,13 +71,14 @@ pub fn decode_member_update(message: &[u8]) -> Result<MemberChange, Malformed> {
     })
 }
 
-/// Encodes the answer of `MemberList`, which is also that of a change: the members after it.
+/// Encodes a `MemberList` response. The responses of `MemberRemove`, `MemberUpdate` and `MemberPromote` have
+/// the same layout.
 pub fn member_list<'a>(origin: Origin, members: impl IntoIterator<Item = &'a Member>) -> Vec<u8> {
     let members = in_order(members);
     etcdserverpb::MemberListResponse { header: origin.without_revision().message(), members }.encode_to_vec()
 }
 
-/// Encodes the answer of `MemberAdd`, which names the new member besides.
+/// Encodes a `MemberAdd` response, which contains the new member and the resulting member list.
 pub fn member_add(origin: Origin, added: &Member, members: &[Member]) -> Vec<u8> {
     let (header, member) = (origin.without_revision().message(), Some(message(added)));
     etcdserverpb::MemberAddResponse { header, member, members: in_order(members) }.encode_to_vec()
@@ -82,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_stand_in_order_below_a_header_without_revision() {
+    fn member_list_is_sorted_by_id_and_has_no_revision() {
         let member = |id, name: &str| Member { id, name: name.into(), ..Member::default() };
         let origin = Origin { cluster_id: 1, member_id: 2, raft_term: 3 };
         let message = member_list(origin, &[member(u64::MAX, "z"), member(7, "")]);
@@ -91,9 +114,9 @@ mod tests {
         assert_eq!(message.members.iter().map(|m| m.id).collect::<Vec<_>>(), [7, u64::MAX]);
     }
 
-    /// Recorded from etcd 3.6.16.
+    /// The expected bytes were recorded from etcd 3.6.16.
     #[test]
-    fn a_list_is_etcds_to_the_byte() {
+    fn member_list_matches_etcd_byte_for_byte() {
         let id = 13_049_071_153_751_544_597;
         let member = Member {
             id,
@@ -114,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn requests() {
+    fn member_list_request_decodes_the_linearizable_flag() {
         assert_eq!(decode_member_list(b""), Ok(false));
         assert_eq!(decode_member_list(b"\x08\x01"), Ok(true));
         assert!(decode_member_list(b"\x08").is_err());

@@ -1,18 +1,20 @@
-//! Answers of the KV service as bytes, of any size, in bounded memory.
+//! Incremental encoding of responses of any size in bounded memory.
 //!
-//! gRPC sends a message's length first. So an answer is planned before it is sent (`plan`): everything but the records
-//! is written at once into a *skeleton*, with a *cut* wherever a list of records belongs. The lengths of the lists are
-//! known from the index, so the plan gives the exact length of the answer without reading a record. Then
-//! `Encoder::fill` hands out the bytes piece by piece, as windows open:
+//! gRPC sends the length of a message before the message, so a response is planned first (see `plan`).
+//! Everything except the records (the stored key-value pairs) is encoded at once into a *skeleton*, and a
+//! `RecordList` marks each position where records belong. The index knows the encoded length of each list, so
+//! the plan yields the exact length of the response without reading any record. [`Encoder::fill`] then
+//! produces the bytes incrementally, as the flow-control windows open:
 //!
 //! ```text
 //! skeleton   header ─┐            ┌─ more, count, enclosing messages … ─┐           ┌─ …
-//! cuts               └ kv kv kv … ┘                                     └ prev kv … ┘
+//! lists              └ kv kv kv … ┘                                     └ prev kv … ┘
 //! ```
 //!
-//! A record is copied once, from the history into the caller's buffer, and may be split between two calls at any
-//! byte. A record the disk has to deliver, or a walk that needs its next batch, stops the filling and is named; the
-//! caller resumes when it is there.
+//! Each record is copied once, from the store into the caller's buffer, and can be split between two calls at
+//! any byte. Encoding pauses if a record is not in memory, or if a list that is produced by an index scan
+//! needs its next batch. [`FillStatus`] reports which of these happened, and the caller resumes after
+//! supplying what was missing.
 
 use engine::mvcc::range::LongList;
 use engine::mvcc::range_stream::Chunk;
@@ -24,60 +26,66 @@ use super::plan::{Plan, plan, plan_chunk};
 use super::records::{Cold, RecordRef, Records};
 use crate::pb::wire::{VARINT_LEN_MAX, len_tag, write_varint};
 
-/// An answer on its way out.
+/// Produces the bytes of one response incrementally.
 #[derive(Debug)]
 pub struct Encoder {
+    /// The encoded response without its records.
     skeleton: Vec<u8>,
-    /// Bytes of the skeleton handed out.
+    /// Bytes of the skeleton that have been written.
     skeleton_done: usize,
-    /// The last cut is the next one.
+    /// Unfinished record lists in reverse order: the last element is written next.
     cuts: Vec<Cut>,
-    /// Bytes of the answer.
+    /// Total length of the response in bytes.
     encoded_len: u64,
-    /// Bytes of the answer not handed out yet.
+    /// Bytes of the response that have not been written yet.
     remaining: u64,
 }
 
-/// A list of records in the skeleton.
+/// A list of records to be inserted at one position of the skeleton.
 #[derive(Debug)]
 pub(super) struct Cut {
-    /// Bytes of the skeleton behind it.
+    /// The position of the list, as the number of skeleton bytes that follow it.
     behind: usize,
-    /// Field number of each record.
+    /// Protobuf field number under which each record is encoded.
     number: u32,
-    /// Records in order; for a walk those of the current batch.
+    /// Sequence numbers of the records, in response order. For a scanned list, this is only the current
+    /// batch.
     seqs: Vec<Seq>,
-    /// Records of `seqs` handed out.
+    /// Number of records in `seqs` that have been written.
     seqs_done: usize,
-    /// Bytes of the next record handed out.
+    /// Bytes of the current record that have been written.
     record_done: usize,
     keys_only: bool,
-    /// Yields further batches.
+    /// The index scan that produces further batches, if the list was too long to collect in advance.
     walk: Option<Box<LongList>>,
-    /// Bytes of the list not handed out yet.
+    /// Bytes of the list that have not been written yet.
     remaining: u64,
 }
 
-/// Why [`Encoder::fill`] came back.
+/// The reason why [`Encoder::fill`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fill {
-    /// The answer is complete.
+    /// The response is complete.
     Done,
-    /// The budget is used up.
+    /// The byte budget has been used up.
     Full,
-    /// This record must be brought into memory.
+    /// The record with this sequence number must be loaded first.
     Cold(Seq),
-    /// [`Encoder::walk`] must be moved on and its batch given to [`Encoder::feed`].
+    /// The caller must advance [`Encoder::scan`] and pass the resulting batch to [`Encoder::feed`].
     WalkBatch,
 }
 
 impl Encoder {
-    /// Plans an answer.
+    /// Creates an encoder for a response.
+    ///
+    /// # Panics
+    ///
+    /// Panics for [`Response::LeaseCheckpoint`], which is never sent to a client.
     pub fn new(origin: Origin, answer: Response) -> Encoder {
         Encoder::of(plan(origin, answer))
     }
 
-    /// Plans a part of a range that is answered in parts.
+    /// Creates an encoder for one message of a `RangeStream` response.
     pub fn of_chunk(origin: Origin, chunk: Chunk) -> Encoder {
         Encoder::of(plan_chunk(origin, chunk))
     }
@@ -87,12 +95,13 @@ impl Encoder {
         Encoder { skeleton, skeleton_done: 0, cuts, encoded_len, remaining: encoded_len }
     }
 
-    /// Exact length of the answer in bytes.
+    /// Returns the exact length of the response in bytes.
     pub fn encoded_len(&self) -> u64 {
         self.encoded_len
     }
 
-    /// Memory it holds, however long the answer is.
+    /// Returns an estimate of the memory that the encoder holds, in bytes. Records are not held, so their
+    /// size does not matter.
     pub fn memory_bytes(&self) -> usize {
         let lists = self.cuts.iter().map(|cut| {
             let batch = if cut.walk.is_some() { WALK_COST_BYTES } else { 0 };
@@ -101,12 +110,16 @@ impl Encoder {
         size_of::<Encoder>() + self.skeleton.capacity() + lists.sum::<usize>()
     }
 
-    /// Bytes not handed out yet.
+    /// Returns the number of bytes that have not been written yet.
     pub fn remaining(&self) -> u64 {
         self.remaining
     }
 
-    /// Appends at most `budget` bytes of the answer to `out` and says why not more.
+    /// Appends at most `budget` bytes of the response to `out` and returns the reason for stopping.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the records do not add up to the length that the index reported for their list.
     pub fn fill(&mut self, records: &(impl Records + ?Sized), out: &mut Vec<u8>, budget: usize) -> Fill {
         let end = out.len() + budget;
         loop {
@@ -115,32 +128,41 @@ impl Encoder {
             self.remaining -= (out.len() - before) as u64;
             if let Some(fill) = step {
                 let left = self.remaining;
-                assert!(fill != Fill::Done || left == 0, "the answer is {left} bytes shorter than planned");
+                assert!(fill != Fill::Done || left == 0, "the response is {left} bytes shorter than planned");
                 return fill;
             }
         }
     }
 
-    /// The records that come next, as far as they are known.
+    /// Returns the upcoming records of the current list, as far as they are known, so that they can be
+    /// prefetched.
     pub fn upcoming(&self) -> &[Seq] {
         self.cuts.last().map_or(&[], |cut| &cut.seqs[cut.seqs_done..])
     }
 
-    /// The walk that [`Fill::WalkBatch`] asked to move on.
+    /// Returns the index scan to advance after [`FillStatus::NeedsBatch`], or `None` if the current list has
+    /// none.
     pub fn walk(&mut self) -> Option<&mut LongList> {
         self.cuts.last_mut()?.walk.as_deref_mut()
     }
 
-    /// Gives the current walk its next records; an empty batch is allowed, and asks again.
+    /// Supplies the next records of the current scanned list. After an empty batch, [`Encoder::fill`] returns
+    /// [`FillStatus::NeedsBatch`] again.
+    ///
+    /// # Panics
+    ///
+    /// Panics if there is no current list or its previous batch has not been written completely. Call this
+    /// only after [`FillStatus::NeedsBatch`].
     pub fn feed(&mut self, batch: &[Seq]) {
-        let cut = self.cuts.last_mut().expect("only a walk that asked is fed");
-        assert_eq!(cut.seqs_done, cut.seqs.len(), "a walk is fed before its last batch was handed out");
+        let cut = self.cuts.last_mut().expect("a batch is supplied only after the encoder requested one");
+        assert_eq!(cut.seqs_done, cut.seqs.len(), "the previous batch has not been written completely");
         cut.seqs.clear();
         cut.seqs.extend_from_slice(batch);
         cut.seqs_done = 0;
     }
 
-    /// Hands out one piece: skeleton up to the next cut, or (a part of) one record.
+    /// Writes the skeleton up to the next list and then at most one record, until `out` is `end` bytes long.
+    /// Returns `None` if encoding can continue.
     fn step(&mut self, records: &(impl Records + ?Sized), out: &mut Vec<u8>, end: usize) -> Option<Fill> {
         let skeleton_end = self.skeleton.len() - self.cuts.last().map_or(0, |cut| cut.behind);
         self.skeleton_done += copy(&[&self.skeleton[..skeleton_end]], self.skeleton_done, out, end);
@@ -149,12 +171,16 @@ impl Encoder {
         }
         let Some(cut) = self.cuts.last_mut() else { return Some(Fill::Done) };
         if cut.remaining == 0 {
-            assert_eq!(cut.seqs_done, cut.seqs.len(), "a list is longer than the index said");
+            assert_eq!(cut.seqs_done, cut.seqs.len(), "a record list is longer than the index reported");
             self.cuts.pop();
             return None;
         }
         let Some(&seq) = cut.seqs.get(cut.seqs_done) else {
-            assert!(cut.walk.is_some(), "a list is {} bytes shorter than the index said", cut.remaining);
+            assert!(
+                cut.walk.is_some(),
+                "a record list is {} bytes shorter than the index reported",
+                cut.remaining
+            );
             return Some(Fill::WalkBatch);
         };
         match records.record(seq) {
@@ -165,7 +191,8 @@ impl Encoder {
 }
 
 impl Cut {
-    /// A list of records in fields `number`, with `behind` bytes of the skeleton behind it.
+    /// Creates a list whose records are encoded as field `number` and are followed by `bytes_after` bytes of
+    /// the skeleton.
     pub(super) fn list(behind: usize, number: u32, list: KvList) -> Cut {
         let KvList { seqs, encoded_len, keys_only } = list;
         Cut {
@@ -180,20 +207,20 @@ impl Cut {
         }
     }
 
-    /// The same for a list that `walk` yields.
+    /// Creates a list whose records are produced in batches by an index scan.
     pub(super) fn walk(behind: usize, number: u32, walk: Box<LongList>) -> Cut {
         let LongList { encoded_len, keys_only, .. } = *walk;
         let cut = Cut::list(behind, number, KvList { seqs: Vec::new(), encoded_len, keys_only });
         Cut { walk: Some(walk), ..cut }
     }
 
-    /// Hands out what is left of the current record, or as much as there is room for.
+    /// Writes the rest of the current record, or as much of it as fits before `out` is `end` bytes long.
     fn put(&mut self, record: RecordRef<'_>, out: &mut Vec<u8>, end: usize) -> Option<Fill> {
         let (before, after) = record.parts(self.keys_only);
         let prefix = Prefix::new(self.number, (before.len() + after.len()) as u64);
         let pieces = [prefix.bytes(), before, after];
         let copied = copy(&pieces, self.record_done, out, end);
-        assert!(copied as u64 <= self.remaining, "a record is longer than the index said");
+        assert!(copied as u64 <= self.remaining, "a record is longer than the index reported");
         self.remaining -= copied as u64;
         self.record_done += copied;
         if self.record_done < pieces.iter().map(|piece| piece.len()).sum() {
@@ -205,7 +232,8 @@ impl Cut {
     }
 }
 
-/// Appends `pieces` as if they were one, from byte `done` on, until `out` is `end` long. Returns how many bytes.
+/// Appends the concatenation of `slices` to `out`, skipping the first `done` bytes and stopping when `out` is
+/// `end` bytes long. Returns the number of bytes appended.
 fn copy(pieces: &[&[u8]], mut done: usize, out: &mut Vec<u8>, end: usize) -> usize {
     let start = out.len();
     for piece in pieces {
@@ -216,7 +244,7 @@ fn copy(pieces: &[&[u8]], mut done: usize, out: &mut Vec<u8>, end: usize) -> usi
     out.len() - start
 }
 
-/// Tag and length in front of a record.
+/// The protobuf tag and length that precede a record.
 struct Prefix {
     bytes: [u8; 1 + VARINT_LEN_MAX],
     len: usize,
@@ -225,7 +253,7 @@ struct Prefix {
 impl Prefix {
     fn new(number: u32, len: u64) -> Prefix {
         let mut bytes = [0; 1 + VARINT_LEN_MAX];
-        bytes[0] = u8::try_from(len_tag(number)).expect("records stand in fields below 16");
+        bytes[0] = u8::try_from(len_tag(number)).expect("the field number of a record list is below 16");
         let len = 1 + write_varint(&mut bytes[1..], len);
         Prefix { bytes, len }
     }
@@ -235,7 +263,7 @@ impl Prefix {
     }
 }
 
-/// What a walk may hold at any time: itself, and a batch.
+/// Upper bound on the memory of an index scan and one batch of its results.
 const WALK_COST_BYTES: usize = 9 << 10;
 
 #[cfg(test)]
@@ -248,7 +276,8 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
 
-    /// Encodes with `budget` bytes a call, bringing cold records in and moving walks on by `batch` records.
+    /// Encodes a response with `budget` bytes per call. Loads records on a cache miss, and feeds scanned
+    /// lists `batch` records at a time.
     fn encode(answer: Response, store: &Store, budget: usize, batch: usize) -> Vec<u8> {
         let mut encoder = Encoder::new(ORIGIN, answer);
         let len = encoder.encoded_len();
@@ -265,7 +294,8 @@ mod tests {
                 Fill::Cold(seq) => store.bring_in(seq),
                 Fill::WalkBatch => {
                     assert!(encoder.walk().is_some());
-                    encoder.feed(batches.next().expect("asked for more than there is"));
+                    encoder
+                        .feed(batches.next().expect("the encoder requested more records than the list has"));
                 }
             }
         }
@@ -275,7 +305,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_answer_is_the_generated_bytes_at_every_budget(draft in any_draft(), budget in 1..64usize, cold: bool) {
+        fn every_response_matches_prost_at_every_budget(
+            draft in any_draft(), budget in 1..64usize, cold: bool,
+        ) {
             let mut store = Store::default();
             let (answer, expected) = draft.build(&mut store);
             if cold {
@@ -286,14 +318,17 @@ mod tests {
         }
 
         #[test]
-        fn walks_are_the_generated_bytes(
-            kvs in vec(any_kv(), 0..20), keys_only: bool, batch in 1..8usize, budget in 1..500usize, cold: bool,
+        fn scanned_lists_match_prost(
+            kvs in vec(any_kv(), 0..20), keys_only: bool, batch in 1..8usize,
+            budget in 1..500usize, cold: bool,
         ) {
             let mut store = Store::default();
             let draft = Draft::Range { kvs, keys_only, more: true, count: 1000, revision: 7 };
             let (answer, expected) = draft.build(&mut store);
-            let Response::Range(answer) = answer else { unreachable!("a range was drafted") };
-            let RangeAnswer { kvs: Kvs::List(list), .. } = answer else { unreachable!("drafts are lists") };
+            let Response::Range(answer) = answer else { unreachable!("the draft is a range") };
+            let RangeAnswer { kvs: Kvs::List(list), .. } = answer else {
+                unreachable!("drafts produce collected lists")
+            };
             store.walk = list;
             let answer = RangeAnswer { kvs: store.long_list(), ..answer };
             if cold {
@@ -303,10 +338,11 @@ mod tests {
         }
     }
 
-    /// Recorded from etcd 3.6.16: a put with its previous version, a keys-only range, a nested transaction of a put and
-    /// a range, and a delete. The outer header, which differs from ours, is left out.
+    /// The expected bytes were recorded from etcd 3.6.16. The transaction contains a put with its previous
+    /// value, a keys-only range, a nested transaction with a put and a range, and a delete. The outer header
+    /// differs from ours and is not compared.
     #[test]
-    fn a_transaction_is_etcds_to_the_byte() {
+    fn transaction_response_matches_etcd_byte_for_byte() {
         let kv = |key: &'static str, create_revision, mod_revision, version, value: &'static str| KeyValue {
             key: key.into(),
             create_revision,
@@ -347,13 +383,13 @@ mod tests {
     }
 
     #[test]
-    fn alarms_are_the_generated_bytes() {
+    fn alarm_response_matches_prost() {
         let (answer, expected) = alarm_answer();
         assert_eq!(encode(answer, &Store::default(), 3, 1), expected);
     }
 
     #[test]
-    fn an_empty_batch_asks_again() {
+    fn encoder_requests_another_batch_after_an_empty_one() {
         let mut store = Store::default();
         store.records.insert(1, b"\x0a\x01k".to_vec());
         store.walk = KvList { seqs: vec![Seq(1)], encoded_len: 5, keys_only: false };
@@ -373,8 +409,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "longer than the index said")]
-    fn a_record_longer_than_promised_is_our_mistake() {
+    #[should_panic(expected = "longer than the index reported")]
+    fn record_longer_than_the_index_reported_panics() {
         let mut store = Store::default();
         store.records.insert(1, b"\x0a\x02kk".to_vec());
         let kvs = Kvs::List(KvList { seqs: vec![Seq(1)], encoded_len: 5, keys_only: false });

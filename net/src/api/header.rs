@@ -1,42 +1,44 @@
-//! The `ResponseHeader` of every answer, filled in one place.
+//! Construction of the `ResponseHeader` for all responses.
 //!
-//! | answers of | cluster, member, term | revision |
+//! The content of the header depends on the kind of response:
+//!
+//! | response | cluster ID, member ID, term | revision |
 //! |---|---|---|
-//! | KV, Lease, Alarm, Status, Hash, HashKV, Auth | yes | the store's at the time of the answer |
-//! | Cluster | yes | left out |
-//! | Defragment, MoveLeader, Snapshot | no header at all | |
-//! | an operation inside a transaction | left out | yes |
-//! | a nested transaction | an empty header | |
+//! | KV, Lease, Alarm, Status, Hash, HashKV, Auth | set | the store's revision at the time of the response |
+//! | Cluster | set | omitted |
+//! | Defragment, MoveLeader, Snapshot | no header | no header |
+//! | an operation inside a transaction | omitted | set |
+//! | a nested transaction | omitted (the header is empty) | omitted |
 
 use engine::types::Revision;
 
 use crate::pb::etcdserverpb::ResponseHeader;
 use crate::pb::wire::{VARINT_LEN_MAX, len_tag, varint_tag, write_varint};
 
-/// Who answers: everything of a header but the revision.
+/// The fields of a response header that describe the responding member: everything except the revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// The cluster.
+    /// ID of the cluster.
     pub cluster_id: u64,
-    /// The answering member.
+    /// ID of the responding member.
     pub member_id: u64,
-    /// Its current term.
+    /// The member's current Raft term.
     pub raft_term: u64,
 }
 
 impl Origin {
-    /// The header of an answer at `revision`.
+    /// Returns the header of a response at `revision`.
     pub fn at(self, revision: Revision) -> Header {
         Header { origin: self, revision: revision.0 }
     }
 
-    /// The header of an answer that shows no revision (Cluster service).
+    /// Returns a header without a revision, as the Cluster service uses.
     pub fn without_revision(self) -> Header {
         Header { origin: self, revision: 0 }
     }
 }
 
-/// A `ResponseHeader`.
+/// The content of a `ResponseHeader`, which can be encoded by hand or converted to the prost type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     origin: Origin,
@@ -44,12 +46,12 @@ pub struct Header {
 }
 
 impl Header {
-    /// The header of an operation inside a transaction.
+    /// Returns the header of an operation inside a transaction, which has only a revision.
     pub fn nested(revision: Revision) -> Header {
         Header { origin: Origin::default(), revision: revision.0 }
     }
 
-    /// The message as it stands in front of every answer: as field 1, with tag and length.
+    /// Encodes the header as field 1 of a response, including its tag and length, without allocating.
     pub fn field(self) -> HeaderField {
         let Origin { cluster_id, member_id, raft_term } = self.origin;
         let mut bytes = [0; FIELD_LEN_MAX];
@@ -65,18 +67,20 @@ impl Header {
         HeaderField { bytes, len }
     }
 
-    /// The generated type, as answers outside the hot path carry it.
+    /// Returns the header as the prost type, for responses that are not on the hot path. The result is always
+    /// `Some`, because that is the type of the `header` field.
     pub fn message(self) -> Option<ResponseHeader> {
         let Origin { cluster_id, member_id, raft_term } = self.origin;
         Some(ResponseHeader { cluster_id, member_id, revision: self.revision, raft_term })
     }
 }
 
-/// Four fields of a tag and a varint, behind a tag and a length.
+/// Maximum encoded length of a header: a tag and a length, followed by four fields of a tag and a varint
+/// each.
 const FIELD_LEN_MAX: usize = 2 + 4 * (1 + VARINT_LEN_MAX);
-const _: () = assert!(FIELD_LEN_MAX - 2 < 0x80, "the length of a header is one byte");
+const _: () = assert!(FIELD_LEN_MAX - 2 < 0x80, "the length of a header must fit in a one-byte varint");
 
-/// An encoded [`Header`].
+/// A [`Header`] encoded as a protobuf field.
 #[derive(Clone, Copy, Debug)]
 pub struct HeaderField {
     bytes: [u8; FIELD_LEN_MAX],
@@ -84,7 +88,7 @@ pub struct HeaderField {
 }
 
 impl HeaderField {
-    /// Tag, length and message.
+    /// Returns the encoded tag, length and message.
     pub fn as_slice(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
@@ -99,7 +103,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn both_forms_are_the_same_bytes(
+        fn hand_encoded_header_matches_prost(
             cluster_id: u64, member_id in 0..300u64, raft_term in 0..3u64, revision in -1..i64::MAX,
         ) {
             let header = Origin { cluster_id, member_id, raft_term }.at(Revision(revision));
@@ -110,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_and_the_shortest_header_fit() {
+    fn longest_and_shortest_headers_are_encoded_correctly() {
         let longest =
             Origin { cluster_id: u64::MAX, member_id: u64::MAX, raft_term: u64::MAX }.at(Revision(-1));
         assert_eq!(longest.field().as_slice().len(), FIELD_LEN_MAX);

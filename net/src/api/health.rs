@@ -1,4 +1,6 @@
-//! The standard health service of gRPC (`grpc.health.v1`), which knows one service: the empty name, the whole server.
+//! Messages of the standard gRPC health service (`grpc.health.v1`).
+//!
+//! The only known service name is the empty string, which stands for the whole server.
 
 use engine::error::Code;
 use prost::Message;
@@ -8,7 +10,11 @@ use crate::pb::health::health_check_response::ServingStatus;
 use crate::pb::health::{HealthCheckResponse, HealthListResponse};
 use crate::pb::wire::{Fields, Malformed};
 
-/// Answers `Check`. `serving` is whether the server as a whole serves.
+/// Decodes a `Check` request and encodes its response. `serving` is the status of the whole server.
+///
+/// # Errors
+///
+/// Returns [`RpcError`] if the message is malformed or names a service other than the empty string.
 pub fn check(message: &[u8], serving: bool) -> Result<Vec<u8>, Refusal> {
     if !names_server(message)? {
         return Err(Refusal::new(Code::NotFound, "unknown service"));
@@ -16,25 +22,30 @@ pub fn check(message: &[u8], serving: bool) -> Result<Vec<u8>, Refusal> {
     Ok(response(status(serving)))
 }
 
-/// A `Watch` that was begun.
+/// A decoded `Health/Watch` request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HealthWatch {
     names_server: bool,
 }
 
 impl HealthWatch {
-    /// Reads the request of `Watch`.
+    /// Decodes a `Watch` request.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RpcError`] if the message is malformed. An unknown service name is not an error.
     pub fn new(message: &[u8]) -> Result<HealthWatch, Refusal> {
         Ok(HealthWatch { names_server: names_server(message)? })
     }
 
-    /// The message to send first, and again whenever `serving` changes. A service that is not known stays so.
+    /// Encodes the message to send initially and whenever `serving` changes. An unknown service is always
+    /// reported as `SERVICE_UNKNOWN`.
     pub fn message(self, serving: bool) -> Vec<u8> {
         response(if self.names_server { status(serving) } else { ServingStatus::ServiceUnknown })
     }
 }
 
-/// Answers `List`.
+/// Encodes a `List` response, whose only entry is the whole server.
 pub fn list(serving: bool) -> Vec<u8> {
     let whole = HealthCheckResponse { status: status(serving).into() };
     HealthListResponse { statuses: [(String::new(), whole)].into() }.encode_to_vec()
@@ -48,7 +59,7 @@ fn response(status: ServingStatus) -> Vec<u8> {
     HealthCheckResponse { status: status.into() }.encode_to_vec()
 }
 
-/// Whether a `HealthCheckRequest` asks for the empty name.
+/// Decodes a `HealthCheckRequest` and returns whether its service name is empty.
 fn names_server(message: &[u8]) -> Result<bool, Malformed> {
     let mut fields = Fields::new(message, "HealthCheckRequest");
     let mut service: &[u8] = &[];
@@ -69,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_server_as_a_whole_is_known() {
+    fn check_knows_only_the_empty_service_name() {
         assert_eq!(check(b"", true), Ok(b"\x08\x01".to_vec()));
         assert_eq!(check(b"\x0a\0", false), Ok(b"\x08\x02".to_vec()));
         let refusal = check(b"\x0a\x01a", true).unwrap_err();
@@ -87,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_has_one_entry() {
+    fn list_reports_the_whole_server_as_serving() {
         let message: HealthListResponse = crate::pb::decode(&list(true)).unwrap();
         assert_eq!(message.statuses[""].status(), ServingStatus::Serving);
     }

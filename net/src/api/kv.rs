@@ -1,8 +1,9 @@
-//! The KV service: requests from bytes, answers to bytes.
+//! Messages of the KV service.
 //!
-//! Decoding borrows from the request. Encoding has two ways. `encode_whole` appends a small answer in one pass
-//! without allocating: the put and the single-key read that make up nearly all traffic. Everything it declines goes
-//! through an `Encoder`, which works in pieces.
+//! Decoded requests borrow from the message bytes. Responses are encoded in one of two ways. [`encode_small`]
+//! appends a small response in one pass without allocating, which covers the puts and single-key reads that
+//! make up nearly all traffic. All other responses are encoded incrementally by an
+//! [`Encoder`](super::encoder::Encoder).
 
 use engine::error::{ApiError, Code};
 use engine::request::{Compact, DeleteRange, Op, Put, Range, SortOrder, SortTarget, Txn};
@@ -16,42 +17,46 @@ use super::records::Records;
 use crate::pb::hot;
 use crate::pb::wire::{Malformed, put_len_prefix, put_varint_field};
 
-/// Lists and previous values longer than this, in bytes, are encoded in pieces.
+/// Maximum size in bytes of a record list or a previous value that [`encode_small`] accepts.
 pub const WHOLE_LEN_MAX: u64 = 64 << 10;
 
-/// A request to the KV service.
+/// A decoded request of the KV service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvRequest<'a> {
-    /// `Range`.
+    /// A `Range` or `RangeStream` request.
     Range(Range<'a>),
-    /// `Put`.
+    /// A `Put` request.
     Put(Put<'a>),
-    /// `DeleteRange`.
+    /// A `DeleteRange` request.
     DeleteRange(DeleteRange<'a>),
-    /// `Txn`.
+    /// A `Txn` request.
     Txn(Txn<'a>),
-    /// `Compact`.
+    /// A `Compact` request.
     Compact(Compact),
 }
 
-/// The methods of the KV service.
+/// A method of the KV service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum KvMethod {
-    /// `Range`.
+    /// Reads a range of keys.
     Range,
-    /// `RangeStream`, of etcd 3.7.
+    /// Reads a range of keys as a stream of messages. etcd added this method in 3.7.
     RangeStream,
-    /// `Put`.
+    /// Writes one key.
     Put,
-    /// `DeleteRange`.
+    /// Deletes a range of keys.
     DeleteRange,
-    /// `Txn`.
+    /// Runs a transaction.
     Txn,
-    /// `Compact`.
+    /// Discards the history before a revision.
     Compact,
 }
 
-/// Reads a request's message. `ops_max` is `--max-txn-ops`.
+/// Decodes a request of the KV service. `txn_ops_max` is `--max-txn-ops`.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this method.
 pub fn decode(method: KvMethod, message: &[u8], ops_max: usize) -> Result<KvRequest<'_>, Malformed> {
     match method {
         KvMethod::Range | KvMethod::RangeStream => hot::decode_range(message).map(KvRequest::Range),
@@ -63,7 +68,12 @@ pub fn decode(method: KvMethod, message: &[u8], ops_max: usize) -> Result<KvRequ
 }
 
 impl KvRequest<'_> {
-    /// The checks that need no state, in etcd's order. In etcd they come after the quota check.
+    /// Runs the checks that need no stored state, in the same order as etcd. etcd runs them after its quota
+    /// check.
+    ///
+    /// # Errors
+    ///
+    /// Returns the [`ApiError`] of the first check that fails.
     pub fn check(&self, ops_max: usize) -> Result<(), ApiError> {
         match self {
             KvRequest::Range(range) => validate::check_range(range),
@@ -75,7 +85,12 @@ impl KvRequest<'_> {
     }
 }
 
-/// What a range that is answered in parts may not ask for besides, in etcd's order: each part is sent when it is read.
+/// Runs the additional checks of a `RangeStream` request, in the same order as etcd. Each chunk is sent as
+/// soon as it has been read, so only key order is supported.
+///
+/// # Errors
+///
+/// Returns an `UNIMPLEMENTED` error if the request has a custom sort order or a revision filter.
 pub fn check_streamed(range: &Range<'_>) -> Result<(), Refusal> {
     let refuse = |text: &'static str| Err(Refusal::new(Code::Unimplemented, text));
     match (range.order, range.target) {
@@ -87,20 +102,22 @@ pub fn check_streamed(range: &Range<'_>) -> Result<(), Refusal> {
     }
 }
 
-/// How a request comes to its answer.
+/// The way in which a KV request is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Course {
-    /// Read from this member's own state, at once.
+    /// The request reads this member's store immediately.
     Serializable,
-    /// Read from this member's own state, once it is known to be current.
+    /// The request reads this member's store after a read index has shown that it is up to date.
     Linearizable,
-    /// Through the log.
+    /// The request is proposed to the Raft log.
     Proposed,
 }
 
 impl KvRequest<'_> {
-    /// The course etcd takes. A transaction is a read if both branches hold plain ranges alone; one without any
-    /// operation does not even wait to be current, and a nested one always makes it a write.
+    /// Classifies the request as etcd does.
+    ///
+    /// A transaction is a read if both branches contain only ranges. One with no operations is serializable,
+    /// and a nested transaction always makes it a write.
     pub fn course(&self) -> Course {
         match self {
             KvRequest::Range(range) if range.serializable => Course::Serializable,
@@ -123,7 +140,12 @@ fn txn_course(txn: &Txn<'_>) -> Course {
     course
 }
 
-/// Appends the answer if it is small, of a kind that needs no plan, and in memory; if not, nothing.
+/// Appends a put, range or delete response to `out` if it is small and its records are in memory. Otherwise
+/// returns `false` and leaves `out` unchanged.
+///
+/// # Panics
+///
+/// Panics if the records do not add up to the length that the index reported for their list.
 pub fn encode_whole(
     origin: Origin,
     answer: &Response,
@@ -183,7 +205,8 @@ fn delete_range(
     })
 }
 
-/// Appends what stands before a list, and the list; or, if it is too long or not in memory, nothing.
+/// Appends the fields that precede a record list, and then the list. Returns `false` and appends nothing if
+/// the list is too long or a record is not in memory.
 fn head_and_list(
     number: u32,
     list: &KvList,
@@ -208,7 +231,10 @@ fn head_and_list(
         out.extend_from_slice(after);
     }
     let encoded_len = (out.len() - list_start) as u64;
-    assert_eq!(encoded_len, list.encoded_len, "a list is not as long as the index said");
+    assert_eq!(
+        encoded_len, list.encoded_len,
+        "the length of a record list differs from what the index reported"
+    );
     true
 }
 
@@ -223,7 +249,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whole_answers_are_the_generated_bytes(draft in any_draft(), head in proptest::collection::vec(any::<u8>(), 0..9)) {
+        fn small_responses_match_prost(
+            draft in any_draft(), head in proptest::collection::vec(any::<u8>(), 0..9),
+        ) {
             let mut store = Store::default();
             let (answer, expected) = draft.build(&mut store);
             let mut out = head.clone();
@@ -236,7 +264,7 @@ mod tests {
         }
 
         #[test]
-        fn a_cold_record_leaves_nothing_behind(draft in any_draft()) {
+        fn cache_miss_leaves_the_output_unchanged(draft in any_draft()) {
             let mut store = Store::default();
             let (answer, expected) = draft.build(&mut store);
             store.chill_all();
@@ -247,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lists_and_values_are_declined() {
+    fn encode_small_declines_long_lists_and_values() {
         let list = KvList { seqs: vec![Seq(1)], encoded_len: WHOLE_LEN_MAX + 1, keys_only: false };
         let answer = Response::DeleteRange(DeleteAnswer { revision: Revision(2), deleted: 1, prev: list });
         assert!(!encode_whole(ORIGIN, &answer, &Store::default(), &mut Vec::new()));
@@ -257,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compaction_is_answered_with_a_header_alone() {
+    fn compaction_response_contains_only_a_header() {
         let answer = Response::Compact { revision: Revision(5) };
         let mut encoder = Encoder::new(ORIGIN, answer);
         let mut out = Vec::new();
@@ -266,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn courses() {
+    fn requests_are_classified_as_serializable_linearizable_or_proposed() {
         let check = |method, message: &[u8], expected| {
             assert_eq!(decode(method, message, 128).unwrap().course(), expected, "{message:?}");
         };

@@ -1,8 +1,8 @@
-//! The Lease service.
+//! Messages of the Lease service.
 //!
-//! Renewals are as frequent as puts, so their messages are read in place and written by hand; the others go through the
-//! generated types. Grants and revocations are proposed like writes, and their answers are encoded with the other
-//! applied answers (`plan`).
+//! Renewals can be as frequent as puts, so their messages are decoded in place and encoded by hand. The other
+//! requests use the prost types. Grants and revocations are proposed like writes, and their responses are
+//! encoded with those of other applied requests, in `plan`.
 
 use engine::types::LeaseId;
 use prost::Message;
@@ -15,17 +15,29 @@ use crate::pb::etcdserverpb::{
 };
 use crate::pb::wire::{Fields, Malformed, put_len_prefix, put_varint_field};
 
-/// Decodes the request of `LeaseGrant`: id, 0 for one of the server's choice, and seconds to live.
+/// Decodes a `LeaseGrant` request into the lease ID (0 lets the server choose) and the TTL in seconds.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_grant(message: &[u8]) -> Result<(LeaseId, i64), Malformed> {
     pb::decode(message).map(|request: LeaseGrantRequest| (LeaseId(request.id), request.ttl))
 }
 
-/// Decodes the request of `LeaseRevoke`.
+/// Decodes a `LeaseRevoke` request.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_revoke(message: &[u8]) -> Result<LeaseId, Malformed> {
     pb::decode(message).map(|request: LeaseRevokeRequest| LeaseId(request.id))
 }
 
-/// Decodes one request of `LeaseKeepAlive`.
+/// Decodes one request of a `LeaseKeepAlive` stream.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_keep_alive(message: &[u8]) -> Result<LeaseId, Malformed> {
     let mut fields = Fields::new(message, "LeaseKeepAliveRequest");
     let mut id = LeaseId::NONE;
@@ -38,7 +50,8 @@ pub fn decode_keep_alive(message: &[u8]) -> Result<LeaseId, Malformed> {
     Ok(id)
 }
 
-/// Encodes one answer of `LeaseKeepAlive`. `ttl` is 0 when there is no such lease.
+/// Encodes one response of a `LeaseKeepAlive` stream. `ttl` is in seconds, and is 0 if the lease does not
+/// exist.
 pub fn keep_alive(header: Header, id: LeaseId, ttl: i64) -> Vec<u8> {
     let mut out = Vec::with_capacity(KEEP_ALIVE_LEN);
     out.extend_from_slice(header.field().as_slice());
@@ -47,28 +60,32 @@ pub fn keep_alive(header: Header, id: LeaseId, ttl: i64) -> Vec<u8> {
     out
 }
 
-/// Of most answers, header included.
+/// Initial buffer capacity in bytes, which is enough for most keep-alive responses including the header.
 const KEEP_ALIVE_LEN: usize = 64;
 
-/// Decodes the request of `LeaseTimeToLive`: id, and whether the keys are wanted.
+/// Decodes a `LeaseTimeToLive` request into the lease ID and whether the attached keys are requested.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_time_to_live(message: &[u8]) -> Result<(LeaseId, bool), Malformed> {
     pb::decode(message).map(|request: LeaseTimeToLiveRequest| (LeaseId(request.id), request.keys))
 }
 
-/// Keys of an answer of `LeaseTimeToLive`, as they stand in it.
+/// The encoded `keys` field of a `LeaseTimeToLive` response.
 #[derive(Debug, Default)]
 pub struct AttachedKeys(Vec<u8>);
 
 impl AttachedKeys {
-    /// Adds one.
+    /// Appends a key.
     pub fn push(&mut self, key: &[u8]) {
         put_len_prefix(&mut self.0, 5, key.len() as u64);
         self.0.extend_from_slice(key);
     }
 }
 
-/// Encodes the answer of `LeaseTimeToLive`. `times` are the seconds left and the seconds granted; none if there is no
-/// such lease.
+/// Encodes a `LeaseTimeToLive` response. `times` holds the remaining and the granted TTL in seconds. It is
+/// `None` if the lease does not exist, in which case the response has a TTL of -1 and no keys.
 pub fn time_to_live(header: Header, id: LeaseId, times: Option<(i64, i64)>, keys: &AttachedKeys) -> Vec<u8> {
     let mut out = header.field().as_slice().to_vec();
     let (left, granted) = times.unwrap_or((-1, 0));
@@ -81,12 +98,16 @@ pub fn time_to_live(header: Header, id: LeaseId, times: Option<(i64, i64)>, keys
     out
 }
 
-/// Decodes the request of `LeaseLeases`, in which nothing is said.
+/// Validates a `LeaseLeases` request, which has no fields.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf.
 pub fn decode_leases(message: &[u8]) -> Result<(), Malformed> {
     pb::decode(message).map(|_: LeaseLeasesRequest| ())
 }
 
-/// Encodes the answer of `LeaseLeases`.
+/// Encodes a `LeaseLeases` response.
 pub fn leases(header: Header, ids: Vec<LeaseId>) -> Vec<u8> {
     let leases = ids.into_iter().map(|id| LeaseStatus { id: id.0 }).collect();
     LeaseLeasesResponse { header: header.message(), leases }.encode_to_vec()
@@ -106,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_by_hand_is_what_the_generated_types_write(
+        fn hand_written_messages_match_prost(
             id: i64, ttl in -3..i64::MAX, granted in 0..300i64,
             keys in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..200), 0..4),
         ) {
@@ -126,7 +147,9 @@ mod tests {
         }
 
         #[test]
-        fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn keep_alive_decoder_agrees_with_prost_on_arbitrary_bytes(
+            bytes in proptest::collection::vec(any::<u8>(), 0..64),
+        ) {
             let generated: Result<LeaseKeepAliveRequest, _> = pb::decode(&bytes);
             if let (Ok(id), Ok(request)) = (decode_keep_alive(&bytes), generated) {
                 prop_assert_eq!(id.0, request.id);
@@ -135,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_is_not_there_has_no_times_and_no_keys() {
+    fn missing_lease_has_ttl_minus_one_and_no_keys() {
         let mut keys = AttachedKeys::default();
         keys.push(b"gone");
         let encoded = time_to_live(Header::default(), LeaseId(7), None, &keys);
@@ -143,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_and_requests() {
+    fn requests_are_decoded_and_the_lease_list_is_encoded() {
         assert_eq!(decode_grant(b"\x08\x05\x10\x07"), Ok((LeaseId(7), 5)));
         assert_eq!(decode_revoke(b"\x08\x07"), Ok(LeaseId(7)));
         assert_eq!(decode_time_to_live(b"\x08\x07\x10\x01"), Ok((LeaseId(7), true)));

@@ -1,7 +1,7 @@
-//! The Maintenance service: status, alarms and hashes of one member.
+//! Messages of the Maintenance service, except `Snapshot` (see [`snapshot`](super::snapshot)).
 //!
-//! Rare calls, so messages go through the generated types. An `Alarm` is proposed like a write, and its answer is
-//! encoded with the other applied answers (`encoder`).
+//! Such calls are rare, so they use the prost types. An `Alarm` request is proposed like a write, and its
+//! response is encoded with those of other applied requests, by [`encoder`](super::encoder).
 
 use engine::error::ApiError;
 use engine::mvcc::hash::KvHash;
@@ -17,36 +17,36 @@ use crate::pb::etcdserverpb::{
 };
 use crate::pb::wire::Malformed;
 
-/// What `Status` tells of this member.
+/// The state of this member that `Status` reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatusInfo {
-    /// The etcd version this server answers as: `3.6.16`.
+    /// The etcd version reported to clients, such as `3.6.16`.
     pub version: String,
-    /// Version of the stored data: `3.6.0`.
+    /// The storage version reported to clients, such as `3.6.0`.
     pub storage_version: String,
-    /// Bytes in use and not yet reclaimed.
+    /// Size of the stored data in bytes, including obsolete records that have not been reclaimed yet.
     pub db_size: i64,
-    /// The same without dead records.
+    /// Size of the stored data in bytes, excluding obsolete records.
     pub db_size_in_use: i64,
-    /// The quota in force.
+    /// The storage quota in bytes.
     pub db_size_quota: i64,
-    /// Member id of the leader, 0 if there is none.
+    /// Member ID of the leader, or 0 if there is none.
     pub leader: u64,
-    /// Commit index.
+    /// The Raft commit index.
     pub raft_index: u64,
-    /// Current term.
+    /// The current Raft term.
     pub raft_term: u64,
-    /// Applied index.
+    /// The index of the last applied Raft entry.
     pub raft_applied_index: u64,
     /// Whether this member is a learner.
     pub is_learner: bool,
-    /// Active alarms, in ascending order.
+    /// The active alarms as pairs of member ID and kind, in ascending order.
     pub alarms: Vec<(u64, AlarmKind)>,
-    /// Target of a downgrade in progress: `3.5.0`.
+    /// The target version of a downgrade in progress, such as `3.5.0`.
     pub downgrade_target: Option<String>,
 }
 
-/// Encodes the answer of `Status`.
+/// Encodes a `Status` response.
 pub fn status(header: Header, info: &StatusInfo) -> Vec<u8> {
     let downgrade_info = DowngradeInfo {
         enabled: info.downgrade_target.is_some(),
@@ -70,7 +70,8 @@ pub fn status(header: Header, info: &StatusInfo) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Alarms read like protobuf's text form in Go, down to the space at the end.
+/// Builds the `errors` field. Alarms are formatted like Go's protobuf text format, including the trailing
+/// space.
 fn status_errors(info: &StatusInfo) -> Vec<String> {
     let no_leader = (info.leader == 0).then(|| ApiError::NoLeader.text().to_string());
     let alarms = info.alarms.iter().map(|&(member, kind)| {
@@ -81,8 +82,11 @@ fn status_errors(info: &StatusInfo) -> Vec<String> {
     no_leader.into_iter().chain(alarms).collect()
 }
 
-/// Decodes the request of `Alarm`. Numbers outside the enums, of which one ends every member of an etcd cluster, are
-/// refused with code 3.
+/// Decodes an `Alarm` request.
+///
+/// # Errors
+///
+/// Returns [`RpcError`] if the message is malformed or is not a valid alarm request.
 pub fn decode_alarm(message: &[u8]) -> Result<Alarm, Refusal> {
     let request: AlarmRequest = pb::decode(message)?;
     let action = match alarm_request::AlarmAction::try_from(request.action) {
@@ -100,34 +104,42 @@ pub fn decode_alarm(message: &[u8]) -> Result<Alarm, Refusal> {
     Ok(Alarm { action, member: request.member_id, kind })
 }
 
-/// Encodes the answer of `Hash`.
+/// Encodes a `Hash` response.
 pub fn hash(header: Header, hash: u32) -> Vec<u8> {
     HashResponse { header: header.message(), hash }.encode_to_vec()
 }
 
-/// Decodes the request of `HashKV`: the revision, 0 for the current one.
+/// Decodes a `HashKV` request and returns its revision, where 0 means the current one.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_hash_kv(message: &[u8]) -> Result<i64, Malformed> {
     pb::decode(message).map(|request: HashKvRequest| request.revision)
 }
 
-/// Encodes the answer of `HashKV`.
+/// Encodes a `HashKV` response.
 pub fn hash_kv(header: Header, answer: KvHash) -> Vec<u8> {
     let KvHash { hash, compacted, revision } = answer;
     let (compact_revision, hash_revision) = (compacted.0, revision.0);
     HashKvResponse { header: header.message(), hash, compact_revision, hash_revision }.encode_to_vec()
 }
 
-/// Encodes the answer of `Defragment`, which has no header.
+/// Encodes a `Defragment` response, which has no header.
 pub fn defragment() -> Vec<u8> {
     DefragmentResponse { header: None }.encode_to_vec()
 }
 
-/// Decodes the request of `MoveLeader`: the member that shall lead.
+/// Decodes a `MoveLeader` request and returns the ID of the member that should become leader.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_move_leader(message: &[u8]) -> Result<u64, Malformed> {
     pb::decode(message).map(|request: MoveLeaderRequest| request.target_id)
 }
 
-/// Encodes the answer of `MoveLeader`, which has no header.
+/// Encodes a `MoveLeader` response, which has no header.
 pub fn move_leader() -> Vec<u8> {
     MoveLeaderResponse { header: None }.encode_to_vec()
 }
@@ -142,7 +154,7 @@ mod tests {
     const ORIGIN: Origin = Origin { cluster_id: 10, member_id: 20, raft_term: 2 };
 
     #[test]
-    fn alarm_requests() {
+    fn alarm_requests_are_decoded_and_validated() {
         let check = |message: &[u8], expected: Result<Alarm, Code>| {
             assert_eq!(decode_alarm(message).map_err(|refusal| refusal.code), expected, "{message:?}");
         };
@@ -150,14 +162,20 @@ mod tests {
         check(b"", alarm(AlarmAction::Get, 0, AlarmKind::None));
         check(b"\x08\x01\x10\x07\x18\x01", alarm(AlarmAction::Activate, 7, AlarmKind::NoSpace));
         check(b"\x08\x02\x10\x07\x18\x02", alarm(AlarmAction::Deactivate, 7, AlarmKind::Corrupt));
-        check(b"\x08\x03", Err(Code::InvalidArgument));
-        check(b"\x08\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", Err(Code::InvalidArgument));
-        check(b"\x18\x03", Err(Code::InvalidArgument));
         check(b"\x08", Err(Code::Internal));
+        for action in -8..8 {
+            for alarm in -8..8 {
+                let is_valid = alarm_request::AlarmAction::try_from(action).is_ok()
+                    && AlarmType::try_from(alarm).is_ok();
+                let request = AlarmRequest { action, member_id: 0, alarm };
+                let code = decode_alarm(&request.encode_to_vec()).err().map(|error| error.code);
+                assert_eq!(code, (!is_valid).then_some(Code::InvalidArgument), "{request:?}");
+            }
+        }
     }
 
     #[test]
-    fn status_names_its_troubles_as_etcd_does() {
+    fn status_formats_its_errors_as_etcd_does() {
         let check = |leader, alarms: &[(u64, AlarmKind)], expected: &[&str]| {
             let info = StatusInfo { leader, alarms: alarms.to_vec(), ..StatusInfo::default() };
             let message: StatusResponse = pb::decode(&status(ORIGIN.at(Revision(1)), &info)).unwrap();
@@ -174,9 +192,9 @@ mod tests {
         );
     }
 
-    /// Recorded from etcd 3.6.16.
+    /// The expected bytes were recorded from etcd 3.6.16.
     #[test]
-    fn status_is_etcds_to_the_byte() {
+    fn status_response_matches_etcd_byte_for_byte() {
         let member_id = 13_049_071_153_751_544_597;
         let origin = Origin { cluster_id: 6_001_611_773_266_757_492, member_id, raft_term: 2 };
         let info = StatusInfo {
@@ -207,9 +225,9 @@ mod tests {
     }
 
     #[test]
-    fn hashes() {
+    fn hash_messages_match_the_expected_bytes() {
         assert_eq!(decode_hash_kv(b"\x08\x22"), Ok(34));
-        // The second part is recorded from an empty etcd 3.6.16.
+        // The bytes after the header were recorded from an empty etcd 3.6.16.
         let answer = KvHash { hash: 1_084_519_789, compacted: Revision(-1), revision: Revision(1) };
         let expected = b"\x0a\0\x10\xed\xea\x91\x85\x04\x18\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x20\x01";
         assert_eq!(hash_kv(Header::default(), answer), expected);

@@ -1,7 +1,14 @@
-//! The services: the only place that knows both wire and engine types.
+//! Conversion between etcd's protobuf messages and the engine's request and response types.
 //!
-//! Nothing here does IO or decides anything about state. A request goes `route` -> `decode` of its service -> engine,
-//! an answer comes back through the same service's `encode`.
+//! This is the only layer that knows both representations. It does no I/O and makes no decision that depends
+//! on stored state; [`service`](crate::service) does that. [`route`] maps a request's path to a method, the
+//! module of that service decodes the message, and the same module encodes the engine's response.
+//!
+//! - [`kv`], [`watch`], [`lease`], [`cluster`], [`maintenance`], [`snapshot`], [`auth`] and [`health`]
+//!   contain the messages of each service.
+//! - [`header`] builds the `ResponseHeader`.
+//! - [`encoder`] encodes responses of any size incrementally, following a layout computed by `plan`. It reads
+//!   stored key-value pairs through [`records`].
 
 use std::borrow::Cow;
 
@@ -10,50 +17,26 @@ use engine::error::{ApiError, Code};
 use crate::grpc::Status;
 use crate::pb::wire::Malformed;
 
-// Which method a path names.
-pub mod route;
-
-// The header every answer carries.
-pub mod header;
-
-// Range, Put, DeleteRange, Txn, Compact.
-pub mod kv;
-
-// Stored records as answers see them.
-pub mod records;
-
-// Everything of an answer but its records.
-mod plan;
-
-// Answers of any size, piece by piece.
+pub mod auth;
+pub mod cluster;
 pub mod encoder;
-
-// LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive, LeaseLeases.
+pub mod header;
+pub mod health;
+pub mod kv;
 pub mod lease;
-// Watch.
+pub mod maintenance;
+mod plan;
+pub mod records;
+pub mod route;
+pub mod snapshot;
 pub mod watch;
 
-// Status, Alarm, Hash, HashKV, Defragment, MoveLeader.
-pub mod maintenance;
-
-// Snapshot.
-pub mod snapshot;
-
-// Users, roles and tokens.
-pub mod auth;
-
-// MemberAdd, MemberRemove, MemberUpdate, MemberList, MemberPromote.
-pub mod cluster;
-
-// The health service of gRPC.
-pub mod health;
-
-/// What a call ends with when it does not succeed: code and text of its trailers.
+/// The error with which a call fails: the status code and message of its gRPC trailers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// The gRPC code.
+    /// The gRPC status code.
     pub code: Code,
-    /// The text, not yet percent-encoded.
+    /// The status message, before percent-encoding.
     pub message: Cow<'static, str>,
 }
 
@@ -62,7 +45,8 @@ impl Refusal {
         Refusal { code, message: message.into() }
     }
 
-    /// What a stream ends with when one of its messages is malformed; a unary call has another text.
+    /// Returns the error for a malformed message in a request stream. grpc-go uses a different text here than
+    /// for a unary call.
     pub fn of_streamed(error: &Malformed) -> Refusal {
         Refusal::new(Code::Internal, format!("grpc: failed to unmarshal the received message: {error}"))
     }
@@ -77,13 +61,6 @@ impl From<Refusal> for Status {
 impl From<ApiError> for Refusal {
     fn from(error: ApiError) -> Refusal {
         Refusal::new(error.code(), error.text())
-    }
-}
-
-impl Refusal {
-    /// Of a message of a stream, for which grpc-go has another text than for that of a unary call.
-    pub fn of_stream(error: Malformed) -> Refusal {
-        Refusal::new(Code::Internal, format!("grpc: failed to unmarshal the received message: {error}"))
     }
 }
 

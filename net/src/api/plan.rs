@@ -1,7 +1,8 @@
-//! The plan of an answer: everything but its records, written back to front, and where the records belong.
+//! Plans a response for the [`encoder`](super::encoder): encodes everything except the records, and notes
+//! where they belong.
 //!
-//! Back to front, because the length of every nested message must stand before it: see `pb::back`. One pass over the
-//! answer, however deep its transactions are nested.
+//! The response is written from its last byte to its first, because the length of a nested message precedes
+//! the message (see `pb::reverse`). One pass is therefore enough, however deeply transactions are nested.
 
 use engine::mvcc::range_stream::Chunk;
 use engine::request::AlarmKind;
@@ -15,7 +16,7 @@ use super::{auth, cluster};
 use crate::pb::reverse::Back;
 use crate::pb::wire::len_field_len;
 
-/// Field numbers of the answers.
+/// Protobuf field numbers of the response messages.
 pub(super) mod field {
     pub const RANGE_KVS: u32 = 2;
     pub const RANGE_MORE: u32 = 3;
@@ -37,24 +38,25 @@ pub(super) mod field {
     pub const LEASE_GRANT_TTL: u32 = 3;
 }
 
-/// A planned answer.
+/// The layout of an encoded response.
 pub(super) struct Plan {
-    /// Everything but the records.
+    /// The encoded response without its records.
     pub skeleton: Vec<u8>,
-    /// Where records belong; the last comes first.
+    /// The record lists in reverse order: the last element comes first in the response.
     pub cuts: Vec<Cut>,
-    /// Length of the whole.
+    /// Total length of the response in bytes, including the records.
     pub encoded_len: u64,
 }
 
-/// Plans an answer.
+/// Plans the encoding of a response.
 pub(super) fn plan(origin: Origin, answer: Response) -> Plan {
     let mut planner = Planner::default();
     planner.response(origin, answer);
     planner.finish()
 }
 
-/// Plans a part of a range that is answered in parts: `RangeStreamResponse`, which wraps a `RangeResponse`.
+/// Plans one `RangeStreamResponse`, which wraps a `RangeResponse`. Only the last chunk has a header, `more`
+/// and `count`.
 pub(super) fn plan_chunk(origin: Origin, chunk: Chunk) -> Plan {
     let mut planner = Planner::default();
     let end = planner.back.mark();
@@ -70,7 +72,8 @@ pub(super) fn plan_chunk(origin: Origin, chunk: Chunk) -> Plan {
     planner.finish()
 }
 
-/// An answer being planned, from its last byte to its first.
+/// Builds a [`ResponsePlan`] from the last byte to the first, so every method writes its fields in reverse
+/// order.
 #[derive(Default)]
 struct Planner {
     back: Back,
@@ -97,8 +100,10 @@ impl Planner {
                 self.header(origin.at(revision));
             }
             Response::LeaseRevoke { revision, .. } => self.header(origin.at(revision)),
-            Response::LeaseCheckpoint { .. } => unreachable!("no client asks for a checkpoint of leases"),
-            // Whatever was changed, it is the list that is answered.
+            Response::LeaseCheckpoint { .. } => {
+                unreachable!("lease checkpoints are internal and have no client response")
+            }
+            // These membership changes all respond with the resulting member list.
             Response::Members { members, .. } => self.back.bytes(&cluster::member_list(origin, &members)),
             Response::Auth { revision, answer, .. } => {
                 self.back.bytes(&auth::answer(origin.at(revision), &answer));
@@ -144,7 +149,7 @@ impl Planner {
         self.header(header);
     }
 
-    /// Returns the field number of the kind of answer in `ResponseOp`.
+    /// Plans the response of one transaction operation and returns its field number in `ResponseOp`.
     fn op(&mut self, answer: OpAnswer) -> u32 {
         match answer {
             OpAnswer::Range(answer) => {

@@ -1,39 +1,49 @@
-//! Stored records as answers see them: the wire bytes of a `KeyValue`, or word that the disk has to be asked first.
+//! Access to stored records for the response encoders.
+//!
+//! A *record* is one version of a key, stored as an encoded `mvccpb.KeyValue` and identified by a sequence
+//! number ([`Seq`]). Responses copy these bytes without decoding them.
 
 use engine::types::Seq;
 
 use crate::pb::wire::Fields;
 
-/// Field of `mvccpb.KeyValue` that holds the value.
+/// Field number of the value in `mvccpb.KeyValue`.
 const VALUE_FIELD: i32 = 5;
 
-/// Where answers get their records from; the history implements it.
+/// A source of stored records. The service layer implements it on top of the store.
 pub trait Records {
-    /// The record, if it is in memory. Never blocks.
+    /// Returns a record if it is in memory. This never blocks.
     ///
-    /// A record an answer names is pinned: it may be cold, but it exists until the answer is sent or given up.
+    /// The records of a response are pinned. They may be evicted from memory, but they exist until the
+    /// response has been sent or abandoned.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RecordMiss`] if the record must be loaded from disk first.
     fn record(&self, seq: Seq) -> Result<RecordRef<'_>, Cold>;
 }
 
-/// A record that is not in memory. The caller has it brought in and tries again; nothing was changed.
+/// A cache miss for the record with this sequence number. Nothing has been changed, so the caller can load
+/// the record and try again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cold(pub Seq);
 
-/// A record in memory.
+/// A record that is in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordRef<'a> {
-    /// The whole `KeyValue` message, in its canonical form.
+    /// The complete `KeyValue` message in its canonical encoding.
     pub wire: &'a [u8],
 }
 
 impl<'a> RecordRef<'a> {
-    /// The message in two parts that follow each other, without the value if `keys_only`.
+    /// Returns two slices whose concatenation is the message, without its value if `keys_only` is set.
     pub(super) fn parts(self, keys_only: bool) -> (&'a [u8], &'a [u8]) {
         if keys_only { without_value(self.wire) } else { (self.wire, &[]) }
     }
 }
 
-/// The bytes before and after field 5 of a stored `KeyValue`. Stored bytes were checked when they came into memory.
+/// Returns the bytes before and after the value field of a stored `KeyValue`. Parsing cannot fail, because
+/// records are validated when they are loaded.
 fn without_value(wire: &[u8]) -> (&[u8], &[u8]) {
     const CHECKED: &str = "a stored record is a well-formed KeyValue";
     let mut fields = Fields::new(wire, "KeyValue");

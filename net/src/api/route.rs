@@ -1,4 +1,7 @@
-//! Which method a path names, and what grpc-go says of paths that name none.
+//! The route table, which maps a request's `:path` to a method.
+//!
+//! A lookup uses a perfect hash that is built at compile time. Unknown paths get the same error messages as
+//! in grpc-go.
 
 use engine::error::Code;
 
@@ -7,10 +10,11 @@ use super::kv::KvMethod;
 use crate::gocompat::quote::quote;
 use crate::grpc::MethodId;
 
-/// Every method etcd 3.6 serves on its client port, built here or not yet, and `RangeStream` of 3.7.
+/// A gRPC method. This covers every method that etcd 3.6 serves on its client port, whether or not Kontiki
+/// implements it, and `RangeStream` from etcd 3.7.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Method {
-    /// One of `etcdserverpb.KV`.
+    /// A method of `etcdserverpb.KV`.
     Kv(KvMethod),
     /// `etcdserverpb.Watch/Watch`.
     Watch,
@@ -106,19 +110,19 @@ pub enum Method {
     HealthWatch,
 }
 
-/// Which sides of a call stream.
+/// Distinguishes unary from streaming methods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// One request, one answer.
+    /// One request and one response.
     Unary,
-    /// One request, a stream of answers.
+    /// One request and a stream of responses.
     ServerStream,
-    /// Two streams.
+    /// A stream of requests and a stream of responses.
     BidiStream,
 }
 
 impl Kind {
-    /// The value of the label `grpc_type` in metrics.
+    /// Returns the value of the `grpc_type` metric label.
     pub fn label(self) -> &'static str {
         match self {
             Kind::Unary => "unary",
@@ -128,51 +132,52 @@ impl Kind {
     }
 }
 
-/// Whether a learner answers a method.
+/// Specifies whether a learner serves a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnLearner {
-    /// Yes.
+    /// A learner serves the method.
     Served,
-    /// If the request is a serializable range.
+    /// A learner serves the request only if it is a serializable range.
     IfSerializable,
-    /// No: `etcdserver: rpc not supported for learner`.
+    /// A learner rejects the method with `etcdserver: rpc not supported for learner`.
     Refused,
 }
 
-/// One row of the table.
+/// One row of the route table, [`ROUTES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// The method.
+    /// The method that the path resolves to.
     pub method: Method,
-    /// Its path.
+    /// The `:path` of the method, such as `/etcdserverpb.KV/Put`.
     pub path: &'static str,
-    /// Its kind.
+    /// Whether the method is unary or streaming.
     pub kind: Kind,
 }
 
 impl Route {
-    /// Package and service: `etcdserverpb.KV`.
+    /// Returns the service name including its package, such as `etcdserverpb.KV`.
     pub fn service(&self) -> &'static str {
         self.names().0
     }
 
-    /// Name within the service: `Put`.
+    /// Returns the method name without its service, such as `Put`.
     pub fn name(&self) -> &'static str {
         self.names().1
     }
 
     fn names(&self) -> (&'static str, &'static str) {
-        self.path[1..].rsplit_once('/').expect("every path of the table has two slashes")
+        self.path[1..].rsplit_once('/').expect("every path in the route table has the form /service/method")
     }
 
-    /// What a call of a method gets that is known and not built: as if it did not exist.
+    /// Returns the error for a method that is known but not implemented. It is the same as for an unknown
+    /// method.
     pub fn unimplemented(&self) -> Refusal {
         unknown_method(self.name(), self.service())
     }
 }
 
 impl Method {
-    /// Whether a learner answers it.
+    /// Returns whether a learner serves this method.
     pub fn on_learner(self) -> OnLearner {
         match self {
             Method::Status | Method::Snapshot => OnLearner::Served,
@@ -182,7 +187,11 @@ impl Method {
     }
 }
 
-/// Finds the method of a request's `:path`.
+/// Returns the route for a request's `:path`.
+///
+/// # Errors
+///
+/// Returns an `UNIMPLEMENTED` error with grpc-go's text if the path is malformed or unknown.
 #[inline]
 pub fn find(path: &[u8]) -> Result<&'static Route, Refusal> {
     if let Some(hash) = hash(path)
@@ -194,11 +203,11 @@ pub fn find(path: &[u8]) -> Result<&'static Route, Refusal> {
     Err(unknown(path))
 }
 
-/// Finds a method by the two parts of its path; the number is its row in [`ROUTES`].
+/// Looks up a method by its service and method name, and returns its index in [`ROUTES`] and its route.
 #[inline]
 pub fn find_parts(service: &str, method: &str) -> Option<(usize, &'static Route)> {
     let (service, method) = (service.as_bytes(), method.as_bytes());
-    // The bytes the hash looks at stand in the method's name, or just before it.
+    // Read the hashed bytes, which are counted from the end of `/service/method`, without building that path.
     let from_end = |n: usize| match method.len().checked_sub(n) {
         Some(at) => Some(method[at]),
         None if n == method.len() + 1 => Some(b'/'),
@@ -214,22 +223,30 @@ pub fn find_parts(service: &str, method: &str) -> Option<(usize, &'static Route)
     matches.then_some((row, route))
 }
 
-/// The method that stands in this row of the table.
+/// Returns the method at an index of [`ROUTES`].
+///
+/// # Panics
+///
+/// Panics if the index is out of range.
 pub fn method_of(row: MethodId) -> Method {
     ROUTES[usize::from(row.0)].method
 }
 
-/// Which sides of the method in a row stream.
+/// Returns whether the method at an index of [`ROUTES`] is unary or streaming.
+///
+/// # Panics
+///
+/// Panics if the index is out of range.
 pub fn kind_of(row: MethodId) -> Kind {
     ROUTES[usize::from(row.0)].kind
 }
 
-/// Whether any method of the table is of this service.
+/// Returns whether the route table contains a method of `service`.
 pub fn has_service(service: &str) -> bool {
     ROUTES.iter().any(|route| route.service() == service)
 }
 
-/// What grpc-go answers to a path that is not in the table.
+/// Returns grpc-go's error for a path that is not in the route table.
 #[cold]
 fn unknown(path: &[u8]) -> Refusal {
     let inner = path.strip_prefix(b"/").unwrap_or(path);
@@ -249,9 +266,10 @@ fn unknown_method(name: &str, service: &str) -> Refusal {
     Refusal::new(Code::Unimplemented, format!("unknown method {name} for service {service}"))
 }
 
-/// A hash without collisions between the paths of the table; found by trial, checked at compile time.
+/// Hashes a path, or returns `None` if it is too short to be in the route table.
 ///
-/// So one look-up and one comparison find a path, whichever it is.
+/// The function was found by trial and has no collisions among the table's paths, which [`slots`] checks at
+/// compile time. Any path is therefore resolved with one lookup and one comparison.
 const fn hash(path: &[u8]) -> Option<u8> {
     let len = path.len();
     if len < 7 {
@@ -264,7 +282,7 @@ const fn hash_of(len: usize, a: u8, b: u8) -> u8 {
     (len as u8).wrapping_add(a.wrapping_mul(53)).wrapping_add(b)
 }
 
-/// Row of each hash; [`NO_ROUTE`] where there is none.
+/// Maps each hash value to an index of [`ROUTES`], or to [`NO_ROUTE`].
 const SLOTS: &[u8; 256] = &slots();
 const NO_ROUTE: u8 = u8::MAX;
 
@@ -273,7 +291,10 @@ const fn slots() -> [u8; 256] {
     let mut i = 0;
     while i < ROUTES.len() {
         let Some(hash) = hash(ROUTES[i].path.as_bytes()) else { panic!("a path is too short to be hashed") };
-        assert!(slots[hash as usize] == NO_ROUTE, "two paths have one hash: choose another factor");
+        assert!(
+            slots[hash as usize] == NO_ROUTE,
+            "two paths have the same hash; change the multiplier in hash_of"
+        );
         slots[hash as usize] = i as u8;
         i += 1;
     }
@@ -284,7 +305,7 @@ const fn row(method: Method, path: &'static str, kind: Kind) -> Route {
     Route { method, path, kind }
 }
 
-/// Every method, by service.
+/// The route table: every method, grouped by service. A [`MethodId`] is an index into it.
 pub const ROUTES: &[Route] = &[
     row(Method::Kv(KvMethod::Range), "/etcdserverpb.KV/Range", Kind::Unary),
     row(Method::Kv(KvMethod::RangeStream), "/etcdserverpb.KV/RangeStream", Kind::ServerStream),
@@ -348,7 +369,7 @@ mod tests {
     use prost_types::FileDescriptorSet;
 
     #[test]
-    fn the_table_is_what_the_proto_files_declare() {
+    fn route_table_matches_the_proto_files() {
         let mut declared = Vec::new();
         for file in FileDescriptorSet::decode(DESCRIPTORS).unwrap().file {
             for service in &file.service {
@@ -358,7 +379,7 @@ mod tests {
                         (false, false) => Kind::Unary,
                         (false, true) => Kind::ServerStream,
                         (true, true) => Kind::BidiStream,
-                        (true, false) => panic!("{path} streams requests alone"),
+                        (true, false) => panic!("{path} is client-streaming, which is not supported"),
                     };
                     declared.push((path, kind));
                 }
@@ -371,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn every_path_finds_its_own_row() {
+    fn every_path_resolves_to_its_own_route() {
         for route in ROUTES {
             assert_eq!(find(route.path.as_bytes()), Ok(route));
             assert_eq!(format!("/{}/{}", route.service(), route.name()), route.path);
@@ -380,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_paths_are_answered_as_grpc_go_does() {
+    fn unknown_paths_get_the_same_errors_as_in_grpc_go() {
         let check = |path: &[u8], text: &str| {
             let refusal = find(path).unwrap_err();
             assert_eq!((refusal.code, refusal.message.as_ref()), (Code::Unimplemented, text), "{path:?}");

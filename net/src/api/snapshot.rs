@@ -1,7 +1,8 @@
-//! The messages of `Maintenance.Snapshot`: an image of the store in pieces, and its SHA-256 as the last one.
+//! Messages of `Maintenance.Snapshot`, which streams an image of the store in etcd's bbolt format.
 //!
-//! As etcd sends it: pieces of 32 KiB, each with what is left behind it and the version of the stored data, without a
-//! header.
+//! The stream has the same form as etcd's. The image is sent in chunks of 32 KiB, and a final message carries
+//! its SHA-256 digest. Each message reports the number of image bytes that remain and the storage version,
+//! and has no header.
 
 use engine::mvcc::Cold;
 use engine::mvcc::range::Progress;
@@ -17,49 +18,63 @@ use crate::pb;
 use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use crate::pb::wire::Malformed;
 
-/// Bytes of a piece.
+/// Bytes of the image per message.
 const PIECE: usize = 32 << 10;
 
-/// Checks the request, which says nothing.
+/// Validates a `Snapshot` request, which has no fields.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf.
 pub fn decode(message: &[u8]) -> Result<(), Malformed> {
     pb::decode(message).map(|SnapshotRequest {}| ())
 }
 
-/// A snapshot on its way out.
+/// Produces the messages of one snapshot.
+///
+/// Call [`Snapshot::compute_size`] until it is done, and then [`Snapshot::next`] until it returns
+/// [`SnapshotStep::End`].
 #[derive(Debug)]
 pub struct Snapshot {
     image: Image,
     version: String,
-    /// Bytes of the image not sent.
+    /// Bytes of the image that have not been sent yet.
     remaining: u64,
-    /// The last message is out.
+    /// Whether the final message has been produced.
     finished: bool,
 }
 
-/// What there is to send.
+/// The result of [`Snapshot::next`].
 #[derive(Debug)]
 pub enum Next {
-    /// A message.
+    /// An encoded `SnapshotResponse`.
     Message(Vec<u8>),
-    /// Nothing yet: the budget is used up.
+    /// The budget was used up before the next message was ready.
     Later,
-    /// Nothing any more.
+    /// All messages have been produced.
     End,
 }
 
 impl Snapshot {
-    /// A snapshot of everything up to `revision`. `facts` are of the same moment.
+    /// Creates a snapshot of the store up to `revision`. `metadata` must describe the store at that same
+    /// revision.
     pub fn new(facts: Facts, revision: Revision) -> Snapshot {
         let version = facts.storage_version.clone();
         Snapshot { image: Image::new(facts, revision), version, remaining: 0, finished: false }
     }
 
-    /// Versions that are not dead at this revision are still needed.
+    /// Returns the revision that must stay pinned until the snapshot has been sent. The snapshot needs every
+    /// record that is not obsolete at this revision.
     pub fn pin(&self) -> Revision {
         self.image.pin()
     }
 
-    /// Finds out how long the image will be; to be repeated until it is done.
+    /// Continues computing the size of the image within `budget`. Call it until it returns
+    /// [`Progress::Done`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss`] if data must be loaded first. The call can then be repeated.
     pub fn count<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -72,7 +87,11 @@ impl Snapshot {
         Ok(counted)
     }
 
-    /// The next message, once the length is known.
+    /// Produces the next message. [`Snapshot::compute_size`] must have completed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss`] if data must be loaded first. The call can then be repeated.
     pub fn next<R: ReadPages>(&mut self, view: &View<'_, R>, budget: &mut Budget) -> Result<Next, Cold> {
         if self.finished {
             return Ok(Next::End);
@@ -87,7 +106,11 @@ impl Snapshot {
         }
         let piece = self.image.at_hand();
         let piece = piece[..piece.len().min(PIECE)].to_vec();
-        assert!(!piece.is_empty(), "{} bytes are missing", self.remaining);
+        assert!(
+            !piece.is_empty(),
+            "the snapshot image is {} bytes shorter than its computed size",
+            self.remaining
+        );
         self.image.consume(piece.len());
         self.remaining -= piece.len() as u64;
         budget.charge(piece.len());

@@ -1,4 +1,5 @@
-//! Random answers beside the messages they must become, and a store whose records may be cold.
+//! Test support for the encoders: generates random responses together with their prost encoding, and provides
+//! a record store that can simulate cache misses.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,11 +25,13 @@ use crate::pb::wire::len_field_len;
 
 pub const ORIGIN: Origin = Origin { cluster_id: 1 << 60, member_id: 77, raft_term: 300 };
 
-/// Records by number, some of which have to be asked for twice.
+/// An in-memory record store.
 #[derive(Debug, Default)]
 pub struct Store {
     pub records: BTreeMap<u64, Vec<u8>>,
+    /// Sequence numbers of the records that cause a cache miss until they are loaded.
     pub cold: RefCell<BTreeSet<u64>>,
+    /// The records that a scanned list produces.
     pub walk: KvList,
 }
 
@@ -42,7 +45,7 @@ impl Records for Store {
 }
 
 impl Store {
-    /// An answer that says it will walk, and finds what is in `walk`.
+    /// Returns a scanned list with the size of `self.scanned`. The test feeds it those records.
     pub fn long_list(&self) -> Kvs {
         let at = At { revision: Revision::INITIAL, last: Seq(0) };
         Kvs::Walk(Box::new(LongList {
@@ -54,7 +57,7 @@ impl Store {
     }
 
     pub fn bring_in(&self, seq: Seq) {
-        assert!(self.cold.borrow_mut().remove(&seq.0), "{seq} was not cold");
+        assert!(self.cold.borrow_mut().remove(&seq.0), "record {seq} was already loaded");
     }
 
     pub fn chill_all(&self) {
@@ -67,7 +70,7 @@ impl Store {
         Seq(seq)
     }
 
-    /// Stores `kvs` and returns the list of them and what the message shows.
+    /// Stores `kvs`, and returns their list and the key-value pairs that the response should contain.
     fn list(&mut self, kvs: &[KeyValue], keys_only: bool) -> (KvList, Vec<KeyValue>) {
         let seqs = kvs.iter().map(|kv| self.add(kv)).collect();
         let shown: Vec<KeyValue> =
@@ -81,7 +84,7 @@ impl Store {
     }
 }
 
-/// What an answer is made from.
+/// A description of a response, from which both the engine's response and the expected message are built.
 #[derive(Clone, Debug)]
 pub enum Draft {
     Range { kvs: Vec<KeyValue>, keys_only: bool, more: bool, count: i64, revision: i64 },
@@ -91,7 +94,7 @@ pub enum Draft {
 }
 
 impl Draft {
-    /// The answer and its message, as the only answer of a call.
+    /// Stores the records and returns the top-level response with its expected encoding.
     pub fn build(self, store: &mut Store) -> (Response, Vec<u8>) {
         match self.op(store, |revision| ORIGIN.at(Revision(revision)).message()) {
             (OpAnswer::Range(answer), response_op::Response::ResponseRange(message)) => {
@@ -106,7 +109,7 @@ impl Draft {
             (OpAnswer::Txn(answer), response_op::Response::ResponseTxn(message)) => {
                 (Response::Txn(answer), message.encode_to_vec())
             }
-            (answer, message) => unreachable!("{answer:?} and {message:?} differ in kind"),
+            (answer, message) => unreachable!("{answer:?} and {message:?} are different kinds of response"),
         }
     }
 
@@ -152,18 +155,18 @@ impl Draft {
         revision: i64,
         header: Option<pb::ResponseHeader>,
     ) -> (OpAnswer, response_op::Response) {
-        let (mut answers, mut responses) = (Vec::new(), Vec::new());
+        let (mut op_responses, mut responses) = (Vec::new(), Vec::new());
         for op in ops {
             let nested = matches!(op, Draft::Txn { .. });
-            let (answer, response) = op.op(store, |revision| {
+            let (op_response, response) = op.op(store, |revision| {
                 let revision = if nested { 0 } else { revision };
                 Some(pb::ResponseHeader { revision, ..Default::default() })
             });
-            answers.push(answer);
+            op_responses.push(op_response);
             responses.push(pb::ResponseOp { response: Some(response) });
         }
         let message = pb::TxnResponse { header, succeeded, responses };
-        let answer = TxnAnswer { revision: Revision(revision), succeeded, ops: answers };
+        let answer = TxnAnswer { revision: Revision(revision), succeeded, ops: op_responses };
         (OpAnswer::Txn(answer), response_op::Response::ResponseTxn(message))
     }
 }
@@ -171,7 +174,8 @@ impl Draft {
 prop_compose! {
     pub fn any_kv()(
         key in vec(any::<u8>(), 1..20), value in vec(any::<u8>(), 0..200),
-        revisions in (1..1000i64, 1..i64::MAX), version in 1..300i64, lease in prop_oneof![Just(0), any::<i64>()],
+        revisions in (1..1000i64, 1..i64::MAX), version in 1..300i64,
+        lease in prop_oneof![Just(0), any::<i64>()],
     ) -> KeyValue {
         KeyValue {
             key: key.into(), create_revision: revisions.0, mod_revision: revisions.1, version,
@@ -196,7 +200,7 @@ fn any_simple() -> impl Strategy<Value = Draft> {
     ]
 }
 
-/// Any answer of the KV service with records in it.
+/// Generates range, put, delete and transaction responses.
 pub fn any_draft() -> impl Strategy<Value = Draft> {
     any_simple().prop_recursive(3, 10, 4, |inner| {
         (any::<bool>(), vec(inner, 0..4), 1..1000i64).prop_map(|(succeeded, ops, revision)| Draft::Txn {
@@ -207,7 +211,7 @@ pub fn any_draft() -> impl Strategy<Value = Draft> {
     })
 }
 
-/// An answer that lists alarms, and its message.
+/// Returns an `Alarm` response with its expected encoding.
 pub fn alarm_answer() -> (Response, Vec<u8>) {
     let alarms = vec![(0, AlarmKind::NoSpace), (u64::MAX, AlarmKind::Corrupt)];
     let message = pb::AlarmResponse {

@@ -1,7 +1,9 @@
-//! The Watch service: requests from bytes, responses around stored bytes.
+//! Messages of the Watch service.
 //!
-//! A response is a head (header, watch id, what happened) and events; an event's bytes do not depend on who is told, so
-//! that a thousand watchers of one prefix share one encoding ([`Memo`]).
+//! A response consists of a *head* (the response header, watch ID and flags) followed by events, which embed
+//! stored records without re-encoding them. The bytes of an event do not depend on the watcher, so a thousand
+//! watchers of one prefix can share one encoding through the [`EventCache`]. Responses that are too large for
+//! that are measured with an [`EventSizer`] and written incrementally with [`EventSlices`].
 
 use std::borrow::Cow;
 
@@ -17,20 +19,24 @@ use engine::watch::{Batch, Create, Event, Events, Filter, Message, Next, Options
 use super::header::Origin;
 use crate::pb::wire::{Fields, Malformed, len_field_len, put_len_prefix, put_varint_field, varint_len};
 
-/// A message of the client.
+/// A decoded `WatchRequest`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request<'a> {
-    /// Create a watcher.
+    /// Creates a watcher.
     Create(Create<'a>),
-    /// Cancel the one with this id.
+    /// Cancels the watcher with this ID.
     Cancel(i64),
-    /// Say how far the stream has come.
+    /// Requests a progress notification for the stream.
     Progress,
-    /// Nothing this version knows.
+    /// The request is empty or of an unknown kind, and is ignored.
     Nothing,
 }
 
-/// Decodes a `WatchRequest`. Of several members of the oneof the last one counts.
+/// Decodes a `WatchRequest`. If several fields of the `oneof` are present, the last one wins.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode(bytes: &[u8]) -> Result<Request<'_>, Malformed> {
     let mut fields = Fields::new(bytes, "WatchRequest");
     let mut request = Request::Nothing;
@@ -99,7 +105,7 @@ fn check_progress(bytes: &[u8]) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Field numbers of `WatchResponse`.
+/// Protobuf field numbers of `WatchResponse` and `mvccpb.Event`.
 mod field {
     pub const WATCH_ID: u32 = 2;
     pub const CREATED: u32 = 3;
@@ -114,10 +120,15 @@ mod field {
     pub const EVENT_PREV_KV: u32 = 3;
 }
 
-/// The id of a watcher that was not created.
+/// The watch ID in the response to a rejected create request.
 const NO_ID: i64 = -1;
 
-/// Appends a response without events.
+/// Appends a response that has no events: a creation, rejection, cancellation, compaction or progress
+/// notification.
+///
+/// # Panics
+///
+/// Panics if `message` is a batch of events.
 pub fn encode_word(origin: Origin, message: &Message, out: &mut Vec<u8>) {
     match *message {
         Message::Created { id, revision } => {
@@ -137,13 +148,13 @@ pub fn encode_word(origin: Origin, message: &Message, out: &mut Vec<u8>) {
             put_varint_field(out, field::CANCELED, 1);
         }
         Message::Compacted { id, compacted } => {
-            // As in etcd, this one header tells no revision.
+            // As in etcd, the header of this response has no revision.
             head(origin, Revision(0), id, out);
             put_varint_field(out, field::CANCELED, 1);
             put_varint_field(out, field::COMPACT_REVISION, compacted.0 as u64);
         }
         Message::Progress { id, revision } => head(origin, revision, id, out),
-        Message::Events(ref batch) => unreachable!("{batch:?} is encoded with its events"),
+        Message::Events(ref batch) => unreachable!("{batch:?} has events and is not a control response"),
     }
 }
 
@@ -152,7 +163,7 @@ fn reason(why: Refusal) -> Cow<'static, str> {
         Refusal::EmptyRange => "mvcc: watcher range is empty".into(),
         Refusal::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream".into(),
         Refusal::Compacted => ApiError::Compacted.text().into(),
-        // As Go's gRPC prints a status.
+        // This is how grpc-go formats a status.
         Refusal::Denied(error) => format!("rpc error: code = {:?} desc = {error}", error.code()).into(),
     }
 }
@@ -162,13 +173,14 @@ fn head(origin: Origin, revision: Revision, id: i64, out: &mut Vec<u8>) {
     put_varint_field(out, field::WATCH_ID, id as u64);
 }
 
-/// Appends what stands before the events of a response, or of a part of one.
+/// Appends the fields that precede the events of a response. `more_fragments` sets the `fragment` flag, which
+/// tells the client that the batch continues in the next response.
 pub fn encode_events_head(origin: Origin, batch: &Batch, more_parts: bool, out: &mut Vec<u8>) {
     head(origin, batch.revision, batch.id, out);
     put_varint_field(out, field::FRAGMENT, u64::from(more_parts));
 }
 
-/// Bytes of an event as an element of a response.
+/// Returns the encoded length of an event in a response, including its tag and length prefix.
 pub fn event_len(event: &Event<'_>) -> u64 {
     len_field_len(event_body_len(event))
 }
@@ -179,15 +191,18 @@ fn event_body_len(event: &Event<'_>) -> u64 {
     kind + len_field_len(event.record.wire().len() as u64) + prev
 }
 
-/// An event's bytes in pieces that follow each other: what stands before each stored message, and the message.
+/// An encoded event as a sequence of slices, so that it can be written incrementally without first copying
+/// its records.
 #[derive(Debug)]
 pub struct Pieces<'a> {
+    /// The bytes that precede `kv` and `prev_kv`.
     heads: [Vec<u8>; 2],
+    /// The stored bytes of `kv` and `prev_kv`.
     wires: [&'a [u8]; 2],
 }
 
 impl<'a> Pieces<'a> {
-    /// The pieces of `event`.
+    /// Splits `event` into slices.
     pub fn of(event: &Event<'a>) -> Pieces<'a> {
         let (mut head, mut prev_head) = (Vec::with_capacity(HEAD_LEN_MAX), Vec::new());
         let wire = event.record.wire();
@@ -199,7 +214,8 @@ impl<'a> Pieces<'a> {
         Pieces { heads: [head, prev_head], wires: [wire, prev] }
     }
 
-    /// Appends `max` bytes, or what there is, after the first `skip`; returns how many.
+    /// Appends up to `max` bytes of the event, starting at offset `skip`. Returns the number of bytes
+    /// appended.
     pub fn put(&self, mut skip: usize, max: usize, out: &mut Vec<u8>) -> usize {
         let start = out.len();
         for piece in [&self.heads[0][..], self.wires[0], &self.heads[1][..], self.wires[1]] {
@@ -211,9 +227,10 @@ impl<'a> Pieces<'a> {
     }
 }
 
+/// Maximum bytes that precede an event's `kv`: two length prefixes with their tags, and the event type.
 const HEAD_LEN_MAX: usize = 2 * 11 + 2;
 
-/// Appends an event as an element of a response.
+/// Appends an event as an element of a response's `events` field.
 fn put_event(event: &Event<'_>, out: &mut Vec<u8>) {
     put_event_head(event, out);
     out.extend_from_slice(event.record.wire());
@@ -223,29 +240,31 @@ fn put_event(event: &Event<'_>, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends an event up to its `kv`.
+/// Appends the bytes of an event that precede the content of its `kv`.
 fn put_event_head(event: &Event<'_>, out: &mut Vec<u8>) {
     put_len_prefix(out, field::EVENTS, event_body_len(event));
     put_varint_field(out, field::EVENT_TYPE, u64::from(event.record.is_tombstone()));
     put_len_prefix(out, field::EVENT_KV, event.record.wire().len() as u64);
 }
 
-/// The events of a response as bytes, or what is in the way.
+/// The result of [`EventCache::encode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoded<'a> {
-    /// The bytes, and how many events they are.
+    /// The encoded events and their number.
     Whole(&'a [u8], u64),
-    /// Too long, or too far apart, to be encoded in one go.
+    /// The events are too large, or too far apart in the history, to be encoded in one step.
     Long,
-    /// The history has lost them.
+    /// The events are no longer in the history.
     Lost,
 }
 
-/// Events that were encoded lately, for the next watcher that is told the same.
+/// A cache of recently encoded event batches, for other watchers that receive the same events.
 #[derive(Debug)]
 pub struct Memo {
+    /// A direct-mapped table of small batches.
     entries: Vec<Option<Entry>>,
-    /// What was encoded last, however long: watchers that fell behind together are told the same one after the other.
+    /// The most recent batch, even if it is too large for the table. Watchers that became unsynced together
+    /// receive the same batch one after another.
     last: Option<Entry>,
 }
 
@@ -263,11 +282,16 @@ impl Default for Memo {
 }
 
 impl Memo {
-    /// The bytes of all `events`, if they are no more than [`WHOLE_LEN_MAX`].
+    /// Returns the encoding of `events`, from the cache if possible. Batches of more than
+    /// [`SMALL_BATCH_BYTES_MAX`] bytes are not encoded.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss`] if a record must be loaded first.
     pub fn encode<R: ReadPages>(&mut self, events: &Events, view: &View<'_, R>) -> Result<Encoded<'_>, Cold> {
-        let place = events.number() as usize % MEMO_ENTRIES;
+        let index = events.number() as usize % MEMO_ENTRIES;
         let is_it = |entry: &Option<Entry>| entry.as_ref().is_some_and(|entry| entry.events == *events);
-        if !is_it(&self.entries[place]) && !is_it(&self.last) {
+        if !is_it(&self.entries[index]) && !is_it(&self.last) {
             let mut last = Entry::in_place_of(self.last.take(), events);
             let (mut left, mut budget) = (events.clone(), Budget::SLICE);
             loop {
@@ -283,20 +307,20 @@ impl Memo {
                 }
             }
             if last.bytes.len() <= MEMO_LEN_MAX {
-                let mut entry = Entry::in_place_of(self.entries[place].take(), events);
+                let mut entry = Entry::in_place_of(self.entries[index].take(), events);
                 entry.bytes.extend_from_slice(&last.bytes);
-                self.entries[place] = Some(Entry { count: last.count, ..entry });
+                self.entries[index] = Some(Entry { count: last.count, ..entry });
             }
             self.last = Some(last);
         }
-        let entry = if is_it(&self.last) { &self.last } else { &self.entries[place] };
-        let entry = entry.as_ref().expect("found or filled just now");
+        let entry = if is_it(&self.last) { &self.last } else { &self.entries[index] };
+        let entry = entry.as_ref().expect("the entry was just found or inserted");
         Ok(Encoded::Whole(&entry.bytes, entry.count))
     }
 }
 
 impl Entry {
-    /// An empty one, with the memory of the `old`.
+    /// Creates an empty entry that reuses the buffer of `old`.
     fn in_place_of(old: Option<Entry>, events: &Events) -> Entry {
         let mut bytes = old.map(|old| old.bytes).unwrap_or_default();
         bytes.clear();
@@ -304,46 +328,54 @@ impl Entry {
     }
 }
 
-/// Events of a response that are encoded in one go, in bytes; longer ones are sent piece by piece.
+/// Maximum size in bytes of the events that are encoded in one step. Larger batches are sent incrementally.
 pub const WHOLE_LEN_MAX: usize = 64 << 10;
 
-/// Encodings kept.
+/// Number of entries in the table of an [`EventCache`].
 const MEMO_ENTRIES: usize = 64;
 
-/// The longest one that is kept.
+/// Maximum size in bytes of an entry in the table of an [`EventCache`].
 const MEMO_LEN_MAX: usize = 4 << 10;
 
-/// The events of one response, counted before they are sent because their length stands first.
+/// Measures the events of one response before they are sent, because gRPC sends the length of a message
+/// first.
 #[derive(Clone, Debug)]
 pub struct Plan {
     from: Events,
     left: Events,
-    /// Bytes of the events counted.
+    /// Encoded length in bytes of the events measured so far.
     pub len: u64,
-    /// How many they are.
+    /// Number of events measured so far.
     pub count: u64,
 }
 
-/// How counting ended.
+/// The result of [`EventSizer::advance`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planned {
-    /// All are counted.
+    /// All events have been measured.
     All,
-    /// Those counted make a part; the rest is for the next ones.
+    /// The measured events fill one fragment. The remaining events belong to later fragments.
     Part,
-    /// The budget is used up; go on later.
+    /// The budget has been used up. Call again later.
     More,
-    /// The history has lost them.
+    /// The events are no longer in the history.
     Lost,
 }
 
 impl Plan {
-    /// Begins to count.
+    /// Creates a sizer that starts at the first of `events`.
     pub fn new(events: Events) -> Plan {
         Plan { from: events.clone(), left: events, len: 0, count: 0 }
     }
 
-    /// Counts on. With a limit, those are a part that encode to less than `limit` bytes, or the first alone.
+    /// Measures further events within `budget`.
+    ///
+    /// With a `limit`, it stops before the event that would bring the total to `limit` bytes or more. A
+    /// fragment always contains at least one event.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss`] if a record must be loaded first. The call can then be repeated.
     pub fn advance<R: ReadPages>(
         &mut self,
         limit: Option<u64>,
@@ -371,13 +403,13 @@ impl Plan {
         }
     }
 
-    /// All events, from the first one counted on.
+    /// Returns the events, starting at the first one that was measured.
     pub fn from(&self) -> &Events {
         &self.from
     }
 }
 
-/// Bytes of the head of a part that is not the last.
+/// Returns the length in bytes of the head of a fragment other than the last, including its `fragment` flag.
 pub fn part_head_len(origin: Origin, batch: &Batch) -> u64 {
     let header = origin.at(batch.revision).field().as_slice().len();
     let id = if batch.id == 0 { 0 } else { 1 + varint_len(batch.id as u64) };
@@ -398,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_read() {
+    fn watch_requests_are_decoded() {
         let create = WatchCreateRequest {
             key: "k".into(),
             range_end: "l".into(),
@@ -424,7 +456,7 @@ mod tests {
         check(&request(RequestUnion::ProgressRequest(WatchProgressRequest {})), Request::Progress);
         check(b"", Request::Nothing);
         check(b"\x22\x01\x00", Request::Nothing);
-        // Filters one by one, as old clients send them.
+        // Old clients send the filters as an unpacked repeated field.
         let filter = Filter { no_put: false, no_delete: true };
         let options = Options { filter, ..Options::default() };
         let create = Create { keys: KeyRange::new(b"", b""), start: 0, id: 0, options };
@@ -433,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_the_generated_bytes() {
+    fn control_responses_match_prost() {
         let origin = Origin { cluster_id: 300, member_id: 2, raft_term: 3 };
         let check = |message: Message, revision, response: WatchResponse| {
             let mut out = Vec::new();

@@ -1,4 +1,7 @@
-//! When the client that asked is gone: what was begun for it hears of that, and cleans up.
+//! Single-threaded cancellation for Lock and Election calls.
+//!
+//! The dispatcher holds a [`CancelGuard`] for as long as the client's call is open. Dropping the guard wakes
+//! the task that serves the call through its [`CancelToken`], so that the task can clean up.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -6,7 +9,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// Heard by what was begun.
+/// Lets a task observe that its call has been cancelled. Only one task may wait on a token and its clones at
+/// a time.
 #[derive(Clone, Debug, Default)]
 pub struct Gone(Rc<State>);
 
@@ -16,12 +20,12 @@ struct State {
     waiter: RefCell<Option<Waker>>,
 }
 
-/// Kept for as long as the client is there.
+/// Cancels its [`CancelToken`] when it is dropped.
 #[derive(Debug, Default)]
 pub struct Presence(Gone);
 
 impl Presence {
-    /// Who hears of its end.
+    /// Returns the token that this guard cancels.
     pub fn gone(&self) -> Gone {
         self.0.clone()
     }
@@ -37,7 +41,7 @@ impl Drop for Presence {
 }
 
 impl Gone {
-    /// What comes of `work`, or none if the client goes before.
+    /// Runs `work` and returns its output, or drops it and returns `None` if the call is cancelled first.
     pub async fn or<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
         poll_fn(|context| {

@@ -1,19 +1,21 @@
-//! The Lock and Election services: recipes made of keys, leases and watches, as a client of this very server.
+//! The Lock and Election services.
 //!
-//! Keys are those of etcd's Go client (`client/v3/concurrency`), so users of either wait for each other. Whoever has the
-//! oldest key below `name/` holds the lock, or leads; the others each wait for the end of the one before.
+//! Both are built from keys, leases and watches, by acting as a client of this server. They use the same keys
+//! as etcd's Go client library (`client/v3/concurrency`), so users of the services and users of the library
+//! exclude each other.
+//!
+//! Each contender creates the key `<name>/<lease ID in hex>`, attached to its lease. The contender whose key
+//! has the lowest create revision holds the lock or is the leader. Every other contender watches the key just
+//! before its own and waits for it to be deleted.
+//!
+//! [`serve`] is the entry point. `lock` and `election` contain the algorithms, `session` makes the KV, Lease
+//! and Watch calls, and [`cancel`] reports that the client has gone away.
 
-// Locks.
-mod lock;
-
-// Elections.
-mod election;
-
-// Calls of the server.
-mod session;
-
-// When the client that asked is gone.
 pub mod cancel;
+mod election;
+mod error;
+mod lock;
+mod session;
 
 use std::io;
 
@@ -24,9 +26,10 @@ use prost::Message;
 use crate::api::route::Method;
 use crate::grpc::{Code, Status};
 use cancel::Gone;
+use error::ConcurrencyError;
 use session::Session;
 
-/// Whether a method is one of these services.
+/// Returns whether a method belongs to the Lock or Election service.
 pub fn is_recipe(method: Method) -> bool {
     use Method::*;
     matches!(
@@ -40,18 +43,27 @@ pub fn is_recipe(method: Method) -> bool {
     )
 }
 
-/// Why something came to nothing. Clients see the text; codes are lost on this way, as in etcd.
-type Failure = String;
-
-/// Serves a request, with `connect` to reach the server as whoever shows `token`. Answers go to `tell`, which takes one,
-/// or of `Observe` any number. When the client is `gone`, what waits is cleaned up.
+/// Serves one Lock or Election call whose encoded request is `message`.
+///
+/// `connect` opens a connection to this server, and `token` authenticates the calls made on it. Each encoded
+/// response is passed to `send`: any number of them for `Observe`, and one for the other methods. If `cancel`
+/// fires while `Lock` or `Campaign` is waiting, the contender's key is deleted.
+///
+/// # Errors
+///
+/// Returns the status with which the call fails. As in etcd, an underlying error keeps its text but has the
+/// code `UNKNOWN`. The exception is server shutdown, which is `UNAVAILABLE`.
+///
+/// # Panics
+///
+/// Panics if `method` does not satisfy [`is_concurrency_method`].
 pub async fn serve<C: AsyncRead + AsyncWrite + Unpin>(
     method: Method,
     message: &[u8],
     connect: impl Fn() -> io::Result<C>,
     token: Option<&str>,
     gone: &Gone,
-    mut tell: impl FnMut(Vec<u8>),
+    mut send: impl FnMut(Vec<u8>),
 ) -> Result<(), Status> {
     let session = Session::new(connect, token);
     let outcome = match method {
@@ -64,16 +76,18 @@ pub async fn serve<C: AsyncRead + AsyncWrite + Unpin>(
         Method::ElectionLeader => session.leader(message).await.map(|answer| answer.encode_to_vec()),
         Method::ElectionResign => session.resign(message).await.map(|answer| answer.encode_to_vec()),
         Method::ElectionObserve => {
-            let observed = session.observe(message, |answer| tell(answer.encode_to_vec()));
-            return gone.or(observed).await.unwrap_or(Ok(())).map_err(failed);
+            let observed = session.observe(message, |answer| send(answer.encode_to_vec()));
+            return gone.or(observed).await.unwrap_or(Ok(())).map_err(to_status);
         }
-        method => unreachable!("{method:?} is no recipe"),
+        method => unreachable!("{method:?} is not a Lock or Election method"),
     };
-    outcome.map(tell).map_err(failed)
+    outcome.map(send).map_err(to_status)
 }
 
-fn failed(why: Failure) -> Status {
-    // In etcd the connection breaks, and clients that wait for a lock go elsewhere.
-    let code = if why == ApiError::Stopped.text() { Code::Unavailable } else { Code::Unknown };
-    Status::new(code, why)
+fn to_status(error: ConcurrencyError) -> Status {
+    let text = error.to_string();
+    // When etcd stops, the connection breaks and clients that wait for a lock retry on another member.
+    // `UNAVAILABLE` has the same effect.
+    let code = if text == ApiError::Stopped.text() { Code::Unavailable } else { Code::Unknown };
+    Status::new(code, text)
 }

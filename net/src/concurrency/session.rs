@@ -1,4 +1,6 @@
-//! Calls that a recipe makes, each on a connection of its own.
+//! The client that locks and elections use to call this server, and builders for its requests.
+//!
+//! Every call opens its own connection.
 
 use std::future::poll_fn;
 use std::io;
@@ -7,7 +9,7 @@ use bytes::Bytes;
 use futures_io::{AsyncRead, AsyncWrite};
 use prost::Message;
 
-use super::Failure;
+use super::error::ConcurrencyError;
 use crate::grpc::client_call::Asking;
 use crate::hpack::encode::Field;
 use crate::pb::etcdserverpb::{
@@ -17,16 +19,16 @@ use crate::pb::etcdserverpb::{
 };
 use crate::pb::mvccpb::{Event, event::EventType};
 
-/// Seconds to live of a lease that a client did not bring.
+/// TTL in seconds of the lease that is granted when a request does not name one.
 const TTL: i64 = 60;
 
-/// The server, as somebody.
+/// Makes calls to this server on behalf of one user.
 pub struct Session<D> {
     connect: D,
     token: Option<Vec<u8>>,
 }
 
-/// A watch under way.
+/// An open `Watch` call with one watcher.
 pub struct Watching<C>(Asking<C>);
 
 impl<C, D> Session<D>
@@ -38,33 +40,37 @@ where
         Session { connect, token: token.map(|token| token.as_bytes().to_vec()) }
     }
 
-    fn begin(&self, path: &str, request: &impl Message) -> Result<Asking<C>, Failure> {
-        let connection = (self.connect)().map_err(|error| error.to_string())?;
+    fn begin(&self, path: &str, request: &impl Message) -> Result<Asking<C>, ConcurrencyError> {
+        let connection = (self.connect)()?;
         let fields: Option<Field<'_>> = self.token.as_ref().map(|token| ("token", &token[..]));
         Ok(Asking::begin(connection, path, fields.as_slice(), &[request.encode_to_vec()]))
     }
 
-    async fn ask<A: Message + Default>(&self, path: &str, request: &impl Message) -> Result<A, Failure> {
+    async fn ask<A: Message + Default>(
+        &self,
+        path: &str,
+        request: &impl Message,
+    ) -> Result<A, ConcurrencyError> {
         let mut asking = self.begin(path, request)?;
         let answer = poll_fn(|context| asking.poll_whole(context)).await;
-        let answer = answer.map_err(|status| status.message.into_owned())?;
-        A::decode(&answer[..]).map_err(|error| error.to_string())
+        let answer = answer.map_err(ConcurrencyError::Call)?;
+        Ok(A::decode(&answer[..])?)
     }
 
-    pub async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Failure> {
+    pub async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ConcurrencyError> {
         self.ask("/etcdserverpb.KV/Range", request).await
     }
 
-    pub async fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, Failure> {
+    pub async fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, ConcurrencyError> {
         self.ask("/etcdserverpb.KV/Txn", request).await
     }
 
-    pub async fn delete(&self, key: &[u8]) -> Result<DeleteRangeResponse, Failure> {
+    pub async fn delete(&self, key: &[u8]) -> Result<DeleteRangeResponse, ConcurrencyError> {
         self.ask("/etcdserverpb.KV/DeleteRange", &delete(key)).await
     }
 
-    /// The lease a client named, or a new one.
-    pub async fn lease(&self, id: i64) -> Result<i64, Failure> {
+    /// Returns `id`, or the ID of a newly granted lease if `id` is 0.
+    pub async fn lease(&self, id: i64) -> Result<i64, ConcurrencyError> {
         if id != 0 {
             return Ok(id);
         }
@@ -73,16 +79,21 @@ where
         Ok(granted.id)
     }
 
-    /// Watches a key, or with `range_end` many.
-    pub fn watch(&self, key: &[u8], range_end: &[u8], start_revision: i64) -> Result<Watching<C>, Failure> {
+    /// Watches `key`, or the range up to `range_end` if that is not empty, starting at `start_revision`.
+    pub fn watch(
+        &self,
+        key: &[u8],
+        range_end: &[u8],
+        start_revision: i64,
+    ) -> Result<Watching<C>, ConcurrencyError> {
         let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
         let create = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         self.begin("/etcdserverpb.Watch/Watch", &request).map(Watching)
     }
 
-    /// Waits until no key below a prefix is as old as a revision.
-    pub async fn wait_for_older(&self, prefix: &[u8], revision: i64) -> Result<(), Failure> {
+    /// Waits until no key under `prefix` has a create revision of `revision` or lower.
+    pub async fn wait_for_older(&self, prefix: &[u8], revision: i64) -> Result<(), ConcurrencyError> {
         let older = RangeRequest {
             max_create_revision: revision,
             ..created(prefix, range_request::SortOrder::Descend)
@@ -98,44 +109,43 @@ where
 }
 
 impl<C: AsyncRead + AsyncWrite + Unpin> Watching<C> {
-    /// The next answer.
-    pub async fn next(&mut self) -> Result<WatchResponse, Failure> {
+    /// Waits for the next response. Fails if the stream ends or the watcher is cancelled.
+    pub async fn next(&mut self) -> Result<WatchResponse, ConcurrencyError> {
         let answer = poll_fn(|context| self.0.poll_message(context)).await;
-        let lost = || "lost watcher waiting for delete".to_owned();
-        let answer = answer.ok_or_else(lost)?.map_err(|status| status.message.into_owned())?;
-        let answer = WatchResponse::decode(&answer[..]).map_err(|error| error.to_string())?;
+        let answer = answer.ok_or(ConcurrencyError::WatchLost)?.map_err(ConcurrencyError::Call)?;
+        let answer = WatchResponse::decode(&answer[..])?;
         match answer.canceled {
-            true if answer.cancel_reason.is_empty() => Err(lost()),
-            true => Err(answer.cancel_reason),
+            true if answer.cancel_reason.is_empty() => Err(ConcurrencyError::WatchLost),
+            true => Err(ConcurrencyError::WatchCancelled(answer.cancel_reason)),
             false => Ok(answer),
         }
     }
 }
 
-/// Whether an event is the end of a key.
+/// Returns whether an event is a deletion.
 pub fn is_delete(event: &Event) -> bool {
     event.r#type == EventType::Delete as i32
 }
 
-/// The keys of a lock or an election begin so.
+/// Returns the key prefix of the lock or election called `name`.
 pub fn prefix_of(name: &[u8]) -> Vec<u8> {
     [name, b"/"].concat()
 }
 
-/// The end of all keys that begin so.
+/// Returns the range end that covers all keys with a prefix from [`prefix_of`].
 pub fn end_of(prefix: &[u8]) -> Vec<u8> {
     let (last, rest) = prefix.split_last().expect("a prefix ends with a slash");
     [rest, &[last + 1]].concat()
 }
 
-/// The key of a lease below a prefix.
+/// Returns the key of the contender that uses `lease`.
 pub fn key_of(prefix: &[u8], lease: i64) -> Vec<u8> {
-    // As Go prints it: a sign, and no two's complement.
+    // Match Go's `%x`, which prints a negative number with a sign instead of in two's complement.
     let sign = if lease < 0 { "-" } else { "" };
     [prefix, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat()
 }
 
-/// The first or the last key below a prefix by creation.
+/// Builds a request for the oldest (`Ascend`) or newest (`Descend`) key under `prefix`, by create revision.
 pub fn created(prefix: &[u8], order: range_request::SortOrder) -> RangeRequest {
     RangeRequest {
         key: Bytes::copy_from_slice(prefix),
@@ -160,7 +170,8 @@ pub fn delete(key: &[u8]) -> DeleteRangeRequest {
     DeleteRangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() }
 }
 
-/// If a key was created at a revision (0: if there is none), one thing, or else the other.
+/// Builds a transaction that runs `then` if `key` has the create revision `revision`, and `otherwise` if it
+/// does not. A revision of 0 means that the key does not exist.
 pub fn if_created(
     key: &[u8],
     revision: i64,

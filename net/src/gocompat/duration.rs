@@ -1,20 +1,39 @@
-//! Durations as Go writes them: `300ms`, `1h30m`, `-1.5s`.
+//! Durations in Go's notation, such as `300ms`, `1h30m` and `-1.5s`.
 //!
-//! etcd's flags, its environment and its log fields use Go's `time.Duration` notation, so a server that takes
-//! etcd's flags has to read and print the same one. This file is that notation and nothing else; what a
-//! duration is for is decided in `config`.
+//! etcd uses this notation in flags, environment variables and log fields, so Kontiki must parse and print it
+//! in the same way.
 //!
-//! The rules are those of Go's `time.ParseDuration` and `Duration.String`: an optional sign, then one or more
-//! decimal numbers each with a unit, or a lone `0`. The value is a signed count of nanoseconds.
+//! The rules are those of Go's `time.ParseDuration` and `Duration.String`. A duration is an optional sign,
+//! followed either by `0` or by one or more decimal numbers that each have a unit. Its value is a signed
+//! number of nanoseconds.
 
 use std::fmt;
 use std::time::Duration;
 
-/// A signed span in nanoseconds, as Go's `time.Duration`.
+/// A signed duration in nanoseconds, equivalent to Go's `time.Duration`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GoDuration(i64);
 
-/// Units, longest first where one begins with another; nanoseconds each.
+/// An error from [`GoDuration::parse`], with the same text as Go's `time.ParseDuration`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseDurationError {
+    /// The input is not a duration, or its value is out of range.
+    #[error("time: invalid duration {0:?}")]
+    Invalid(String),
+    /// A number in the input has no unit.
+    #[error("time: missing unit in duration {0:?}")]
+    MissingUnit(String),
+    /// A number in the input has an unknown unit.
+    #[error("time: unknown unit {unit:?} in duration {input:?}")]
+    UnknownUnit {
+        /// The unknown unit.
+        unit: String,
+        /// The complete input.
+        input: String,
+    },
+}
+
+/// The accepted units and their lengths in nanoseconds.
 const UNITS: &[(&str, u64)] = &[
     ("ns", 1),
     ("us", 1_000),
@@ -29,29 +48,33 @@ const UNITS: &[(&str, u64)] = &[
 const SECOND: u64 = 1_000_000_000;
 
 impl GoDuration {
-    /// A span of `count` nanoseconds; negative spans are legal, as in Go.
+    /// Creates a duration of `count` nanoseconds, which may be negative.
     pub const fn from_nanos(count: i64) -> GoDuration {
         GoDuration(count)
     }
 
-    /// A span of `count` milliseconds. Saturates.
+    /// Creates a duration of `count` milliseconds, saturating on overflow.
     pub const fn from_millis(count: i64) -> GoDuration {
         GoDuration(count.saturating_mul(1_000_000))
     }
 
-    /// Nanoseconds, signed.
+    /// Returns the duration in nanoseconds.
     pub const fn nanos(self) -> i64 {
         self.0
     }
 
-    /// The span for timers: negative ones count as zero, which is how Go's timers treat them.
+    /// Converts to a [`Duration`]. A negative duration becomes zero, which is how Go's timers treat it.
     pub fn to_std(self) -> Duration {
         Duration::from_nanos(u64::try_from(self.0).unwrap_or(0))
     }
 
-    /// Reads Go's notation. The error is the sentence of `time.ParseDuration`; values out of range are
-    /// invalid.
-    pub fn parse(text: &str) -> Result<GoDuration, String> {
+    /// Parses a duration in Go's notation.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ParseDurationError`] if the syntax is invalid, a unit is missing or unknown, or the value
+    /// does not fit in 64 bits.
+    pub fn parse(text: &str) -> Result<GoDuration, ParseDurationError> {
         let (negative, mut rest) = match text.as_bytes().first() {
             Some(b'-') => (true, &text[1..]),
             Some(b'+') => (false, &text[1..]),
@@ -60,7 +83,7 @@ impl GoDuration {
         if rest == "0" {
             return Ok(GoDuration(0));
         }
-        let invalid = || format!("time: invalid duration {text:?}");
+        let invalid = || ParseDurationError::Invalid(text.to_owned());
         if rest.is_empty() {
             return Err(invalid());
         }
@@ -68,14 +91,16 @@ impl GoDuration {
         while !rest.is_empty() {
             let (part, after) = leading_part(rest).map_err(|refusal| match refusal {
                 Refusal::Number => invalid(),
-                Refusal::NoUnit => format!("time: missing unit in duration {text:?}"),
-                Refusal::Unit(unit) => format!("time: unknown unit {unit:?} in duration {text:?}"),
+                Refusal::NoUnit => ParseDurationError::MissingUnit(text.to_owned()),
+                Refusal::Unit(unit) => {
+                    ParseDurationError::UnknownUnit { unit: unit.to_owned(), input: text.to_owned() }
+                }
             })?;
             total = total.checked_add(part).filter(|sum| *sum <= 1 << 63).ok_or_else(invalid)?;
             rest = after;
         }
         match (negative, total) {
-            // The one value whose magnitude only the negative side can hold.
+            // The magnitude of `i64::MIN` has no positive counterpart.
             (true, total) if total == 1 << 63 => Ok(GoDuration(i64::MIN)),
             (true, total) => Ok(GoDuration(-(total as i64))),
             (false, total) => i64::try_from(total).map(GoDuration).map_err(|_| invalid()),
@@ -83,14 +108,14 @@ impl GoDuration {
     }
 }
 
-/// Why a part of a duration cannot be read.
+/// The reason why one number and its unit could not be parsed.
 enum Refusal<'a> {
     Number,
     NoUnit,
     Unit(&'a str),
 }
 
-/// One number with its unit, in nanoseconds, and what follows it.
+/// Parses one number with its unit. Returns the value in nanoseconds and the remaining text.
 fn leading_part(text: &str) -> Result<(u64, &str), Refusal<'_>> {
     let (whole, after) = split_digits(text);
     let (fraction, after) = match after.strip_prefix('.') {
@@ -111,9 +136,9 @@ fn leading_part(text: &str) -> Result<(u64, &str), Refusal<'_>> {
     Ok((sum.ok_or(Refusal::Number)?, after))
 }
 
-/// `.digits` of a unit, truncated to nanoseconds.
+/// Returns the fraction `0.<digits>` of a unit, truncated to whole nanoseconds.
 fn fraction_of(digits: &str, unit_nanos: u64) -> u64 {
-    // Eighteen digits are beyond a nanosecond of an hour and fit 128 bits with room.
+    // Eighteen digits resolve less than a nanosecond even for hours, and the product fits in 128 bits.
     let digits = &digits[..digits.len().min(18)];
     let value: u128 = digits.parse().unwrap_or(0);
     (value * u128::from(unit_nanos) / 10u128.pow(digits.len() as u32)) as u64
@@ -124,14 +149,15 @@ fn split_digits(text: &str) -> (&str, &str) {
 }
 
 impl From<Duration> for GoDuration {
-    /// Saturates at Go's greatest duration, about 292 years.
+    /// Converts `span`, saturating at Go's maximum duration of about 292 years.
     fn from(span: Duration) -> GoDuration {
         GoDuration(i64::try_from(span.as_nanos()).unwrap_or(i64::MAX))
     }
 }
 
 impl fmt::Display for GoDuration {
-    /// Go's `Duration.String`: the largest unit that needs no leading zero below a second, `1h2m3.5s` above.
+    /// Formats like Go's `Duration.String`. From one second up, the form is `1h2m3.5s`. Shorter durations use
+    /// the largest unit that needs no leading zero.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let nanos = self.0.unsigned_abs();
         if self.0 < 0 {
@@ -155,7 +181,7 @@ impl fmt::Display for GoDuration {
     }
 }
 
-/// `.0 / .1` with as many decimals as it needs; `.1` is a power of ten.
+/// Displays the first field divided by the second, which must be a power of ten, without trailing zeros.
 struct Decimal(u64, u64);
 
 impl fmt::Display for Decimal {
@@ -206,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_go_refuses() {
+    fn rejects_what_go_rejects() {
         for text in [
             "",
             "3",
@@ -233,9 +259,9 @@ mod tests {
         }
     }
 
-    /// Printed by Go.
+    /// The expected texts were produced by Go.
     #[test]
-    fn complains_as_go_complains() {
+    fn error_texts_match_go() {
         for (text, complaint) in [
             ("", "time: invalid duration \"\""),
             ("abc", "time: invalid duration \"abc\""),
@@ -245,7 +271,7 @@ mod tests {
             ("1h2d", "time: unknown unit \"d\" in duration \"1h2d\""),
             ("99999999999999999999s", "time: invalid duration \"99999999999999999999s\""),
         ] {
-            assert_eq!(GoDuration::parse(text), Err(complaint.to_owned()));
+            assert_eq!(GoDuration::parse(text).unwrap_err().to_string(), complaint);
         }
     }
 
@@ -271,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn every_printed_duration_reads_back() {
+    fn printed_durations_parse_to_the_same_value() {
         for shift in 0..63 {
             for nanos in [(1i64 << shift) - 1, 1 << shift, -(1 << shift), 3 * (1 << (shift / 2))] {
                 let span = GoDuration::from_nanos(nanos);
@@ -281,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn timers_see_negative_spans_as_zero() {
+    fn negative_durations_convert_to_zero() {
         assert_eq!(GoDuration::from_millis(-5).to_std(), Duration::ZERO);
         assert_eq!(GoDuration::from_millis(5).to_std(), Duration::from_millis(5));
     }

@@ -1,16 +1,17 @@
-//! REWRITE: describe this module.
+//! Go's syntax and error texts, for the places where they are visible to etcd's users.
+//!
+//! Flags, log messages and error responses in etcd expose the behaviour of Go's standard library, and
+//! operators and scripts depend on it. These modules reproduce the parts that Kontiki needs:
+//!
+//! - [`duration`] parses and prints `time.Duration`.
+//! - [`url`] parses listen and advertise URLs without normalizing them, because member IDs are hashes of the
+//!   URL text.
+//! - [`query`] parses query strings like `net/url`.
+//! - `quote` quotes strings like the `%q` format verb.
+//! - [`tls_errors`] translates rustls errors into the texts of `crypto/tls`.
 
-// Where members and clients are reached.
-pub mod url;
-
-// Text in double quotes, as Go prints it.
-pub(crate) mod quote;
-
-// Parameters of a URL.
-pub mod query;
-
-// What went wrong, in Go's words.
-pub mod tls_errors;
-
-// Go's notation of time spans.
 pub mod duration;
+pub mod query;
+pub(crate) mod quote;
+pub mod tls_errors;
+pub mod url;

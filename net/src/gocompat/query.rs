@@ -1,8 +1,8 @@
-//! Parameters of a URL, read as Go's `net/url` does: a pair that cannot be decoded is left out.
+//! Parses URL query strings like Go's `net/url`, which skips any pair that it cannot decode.
 
 use std::borrow::Cow;
 
-/// The values of `name`, in order. A name without `=` has an empty value.
+/// Returns the decoded values of the parameter `name`, in order. A parameter without `=` has an empty value.
 pub fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = Cow<'a, str>> {
     query.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';')).filter_map(move |pair| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -10,7 +10,7 @@ pub fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = Cow<'a,
     })
 }
 
-/// `+` is a space, `%41` an `A`; `None` if an escape is broken or the result is not UTF-8.
+/// Decodes `+` and percent escapes. Returns `None` if an escape is invalid or the result is not UTF-8.
 fn decode(text: &str) -> Option<Cow<'_, str>> {
     if !text.contains(['+', '%']) {
         return Some(text.into());

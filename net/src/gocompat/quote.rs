@@ -1,6 +1,7 @@
-//! Text in double quotes as Go's `%q` prints it; some of etcd's answers repeat input that way.
+//! Quotes strings like Go's `%q` format verb, which some of etcd's responses use to echo input.
 
-/// Quotes bytes a client sent. Bytes that are not UTF-8 appear as `\xff`.
+/// Returns `bytes` in double quotes, with backslash escapes. Bytes that are not valid UTF-8 are written as
+/// `\xNN`.
 pub(crate) fn quote(bytes: &[u8]) -> String {
     let mut quoted = String::with_capacity(bytes.len() + 2);
     quoted.push('"');

@@ -1,4 +1,5 @@
-//! What went wrong in a handshake, in Go's words: operators search for them, and know them from etcd's log.
+//! Translates TLS handshake errors into the texts of Go's `crypto/tls`, which operators know from etcd's log
+//! and search for.
 
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible};
@@ -6,7 +7,7 @@ use x509_cert::der::DateTime;
 
 use crate::tls::verifier::Refusal;
 
-/// The sentence for `error`. What Go has no sentence for keeps rustls's.
+/// Returns Go's text for `error`. An error that has no Go equivalent keeps the text from rustls.
 pub fn say(error: &Error) -> String {
     match error {
         Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
@@ -19,7 +20,7 @@ pub fn say(error: &Error) -> String {
             PeerIncompatible::Tls12NotOffered
             | PeerIncompatible::Tls12NotOfferedOrEnabled
             | PeerIncompatible::SupportedVersionsExtensionRequired
-            // Those before 1.2 have no such extension.
+            // Clients older than TLS 1.2 do not send this extension.
             | PeerIncompatible::SignatureAlgorithmsExtensionRequired,
         ) => "tls: client offered only unsupported versions".to_owned(),
         Error::PeerIncompatible(
@@ -42,12 +43,14 @@ pub fn say(error: &Error) -> String {
     }
 }
 
-/// Whether the peer spoke something else than TLS. Then it would not understand an alert either, and gets none.
+/// Returns whether `error` means that the peer is not using TLS at all. Such a peer would not understand an
+/// alert, so none should be sent.
 pub fn is_foreign(error: &Error) -> bool {
     say(error) == NOT_TLS
 }
 
-/// Who was turned away, if a certificate said so.
+/// Returns the [`CertError`] inside `error`, if a certificate was rejected because of its name or because it
+/// is revoked.
 pub fn refused(error: &Error) -> Option<&Refusal> {
     match error {
         Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),
@@ -78,10 +81,10 @@ fn certificate(error: &CertificateError) -> String {
 fn date(time: &UnixTime) -> String {
     let since_1970 = core::time::Duration::from_secs(time.as_secs());
     DateTime::from_unix_duration(since_1970)
-        .map_or_else(|_| "a distant day".to_owned(), |date| date.to_string())
+        .map_or_else(|_| "(date out of range)".to_owned(), |date| date.to_string())
 }
 
-/// Go's names of alerts.
+/// Returns Go's name for a TLS alert.
 fn alert_name(alert: AlertDescription) -> String {
     let name = match alert {
         AlertDescription::CloseNotify => "close notify",
@@ -119,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_read_as_in_go() {
+    fn error_texts_match_go() {
         let day = |days: u64| UnixTime::since_unix_epoch(core::time::Duration::from_secs(days * 86_400));
         let expired = CertificateError::ExpiredContext { time: day(2), not_after: day(1) };
         for (error, sentence) in [
@@ -133,8 +136,8 @@ mod tests {
             ),
             (
                 Error::InvalidCertificate(expired),
-                "tls: failed to verify certificate: x509: certificate has expired or is not yet valid: current time \
-                 1970-01-03T00:00:00Z is after 1970-01-02T00:00:00Z",
+                "tls: failed to verify certificate: x509: certificate has expired or is not yet valid: \
+                 current time 1970-01-03T00:00:00Z is after 1970-01-02T00:00:00Z",
             ),
             (Refusal::new("why", b"").into(), "why"),
         ] {

@@ -1,26 +1,26 @@
-//! Listen and advertise URLs, with the rules and the error texts of etcd's `types.NewURLs`.
+//! Listen and advertise URLs, parsed with the rules and error texts of etcd's `types.NewURLs`.
 //!
-//! Not a general URL parser: four schemes, an authority, and no path for the http ones. What Go's `net/url`
-//! would refuse before etcd looks at it is refused here with Go's sentence, because operators search for
-//! those.
+//! This is not a general URL parser. It accepts four schemes, and `http` and `https` URLs must have the form
+//! `host:port` without a path. Input that Go's `net/url` would reject is rejected with Go's error text,
+//! because operators search for those texts.
 
 use std::fmt;
 
-/// How to reach an address.
+/// The scheme of a URL, which selects the transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scheme {
     /// TCP without TLS.
     Http,
     /// TCP with TLS.
     Https,
-    /// A socket in the file system, without TLS.
+    /// A Unix domain socket without TLS.
     Unix,
-    /// A socket in the file system, with TLS.
+    /// A Unix domain socket with TLS.
     Unixs,
 }
 
 impl Scheme {
-    /// Whether a listener of this scheme speaks TLS.
+    /// Returns whether the scheme uses TLS.
     pub fn is_secure(self) -> bool {
         matches!(self, Scheme::Https | Scheme::Unixs)
     }
@@ -35,18 +35,23 @@ impl Scheme {
     }
 }
 
-/// One URL; its text form is what clients and peers are told and what member ids are hashed from.
+/// A listen or advertise URL. Its text is advertised to clients and peers, and member IDs are hashed from it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
-    /// `scheme://authority[/path]`. First, so that the derived order is that of the text, as in etcd.
+    /// The text `scheme://authority[/path]`. This field is first so that URLs sort by their text, as in etcd.
     text: String,
     scheme: Scheme,
-    /// Byte range of the authority within `text`.
+    /// The byte range of `host:port` within `text`.
     authority: (usize, usize),
 }
 
 impl Url {
-    /// Reads one URL; surrounding blanks are dropped. The error is etcd's sentence.
+    /// Parses one URL, ignoring surrounding whitespace.
+    ///
+    /// # Errors
+    ///
+    /// Returns etcd's error text if the URL is malformed or has an unsupported scheme, or if an `http` or
+    /// `https` URL has a path or no port.
     pub fn parse(input: &str) -> Result<Url, String> {
         let input = input.trim();
         let (scheme, rest) = split_scheme(input)?;
@@ -73,7 +78,11 @@ impl Url {
         Ok(Url { authority: (end - host.len(), end), text, scheme })
     }
 
-    /// Reads a comma-separated list: sorted, each URL once. The first bad one is the error.
+    /// Parses a comma-separated list of URLs, sorts it, and removes duplicates.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of [`Url::parse`] for the first invalid URL.
     pub fn parse_list(list: &str) -> Result<Vec<Url>, String> {
         let mut urls = list.split(',').map(Url::parse).collect::<Result<Vec<_>, _>>()?;
         urls.sort();
@@ -81,31 +90,33 @@ impl Url {
         Ok(urls)
     }
 
-    /// The scheme.
+    /// Returns the scheme.
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }
 
-    /// The text, as clients see it.
+    /// Returns the URL as it is advertised to clients.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// `host:port`; for a unix socket its path.
+    /// Returns `host:port`, or the file path for a Unix socket.
     pub fn address(&self) -> &str {
         match self.scheme {
             Scheme::Http | Scheme::Https => self.authority(),
-            // etcd joins host and path: `unix://a/b` and `unix:///a/b` both name files.
+            // etcd joins the host and the path, so `unix://a/b` is a relative path and `unix:///a/b` an
+            // absolute one.
             Scheme::Unix | Scheme::Unixs => &self.text[self.authority.0..],
         }
     }
 
-    /// Host name or address without port and brackets; empty for a unix socket.
+    /// Returns the host name or IP address without brackets. It is empty if the URL does not have the form
+    /// `host:port`, as is usual for a Unix socket.
     pub fn host(&self) -> &str {
         split_host_port(self.authority()).map_or("", |(host, _)| host)
     }
 
-    /// Port as written; empty when there is none.
+    /// Returns the port as it was written, or an empty string if there is none.
     pub fn port(&self) -> &str {
         split_host_port(self.authority()).map_or("", |(_, port)| port)
     }
@@ -114,7 +125,11 @@ impl Url {
         &self.text[self.authority.0..self.authority.1]
     }
 
-    /// A listener binds addresses, not names (`localhost` excepted): etcd's `checkBindURLs`.
+    /// Checks that the URL can be used for listening, like etcd's `checkBindURLs`.
+    ///
+    /// # Errors
+    ///
+    /// Returns etcd's error text if the host of a TCP URL is neither an IP address nor `localhost`.
     pub fn check_bind(&self) -> Result<(), String> {
         if matches!(self.scheme, Scheme::Unix | Scheme::Unixs) {
             return Ok(());
@@ -127,7 +142,11 @@ impl Url {
         }
     }
 
-    /// An advertised URL needs a host and a port: etcd's `checkHostURLs`.
+    /// Checks that the URL can be advertised, like etcd's `checkHostURLs`.
+    ///
+    /// # Errors
+    ///
+    /// Returns etcd's error text if the host or the port is missing.
     pub fn check_host(&self) -> Result<(), String> {
         let (host, _) = split_host_port(self.authority())?;
         match host {
@@ -143,12 +162,13 @@ impl fmt::Display for Url {
     }
 }
 
-/// The texts joined with commas, as etcd prints lists of URLs.
+/// Joins `urls` with commas, which is how etcd prints a list of URLs.
 pub fn join(urls: &[Url]) -> String {
     urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
 }
 
-/// What stands before the first colon, and what follows it, by the rules of Go's `url.Parse`.
+/// Splits `input` into its scheme and the remainder, by the rules of Go's `url.Parse`. The scheme is empty if
+/// there is none.
 fn split_scheme(input: &str) -> Result<(&str, &str), String> {
     let end = input.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c)).unwrap_or(input.len());
     let starts_with_letter = input.starts_with(|c: char| c.is_ascii_alphabetic());
@@ -165,7 +185,7 @@ fn split_scheme(input: &str) -> Result<(&str, &str), String> {
     Ok(("", input))
 }
 
-/// A host has no escapes, and its port is digits or nothing.
+/// Checks that `host` has no percent escapes, and that its port, if any, consists of digits.
 fn check_authority(input: &str, host: &str) -> Result<(), String> {
     if let Some(escape) = host.find('%') {
         let escape: String = host[escape..].chars().take(3).collect();
@@ -174,7 +194,7 @@ fn check_authority(input: &str, host: &str) -> Result<(), String> {
     let port = match (host.starts_with('['), host.rfind(']')) {
         (true, None) => return Err(format!("parse {input:?}: missing ']' in host")),
         (true, Some(end)) => &host[end + 1..],
-        // The first colon: an address with more of them wants brackets.
+        // Split at the first colon. An IPv6 address has several and must be in brackets.
         (false, _) => host.find(':').map_or("", |at| &host[at..]),
     };
     let digits = port.strip_prefix(':').unwrap_or(port);
@@ -184,7 +204,7 @@ fn check_authority(input: &str, host: &str) -> Result<(), String> {
     }
 }
 
-/// Go's `net.SplitHostPort`, errors included.
+/// Splits `address` like Go's `net.SplitHostPort`, with the same error texts.
 fn split_host_port(address: &str) -> Result<(&str, &str), String> {
     let fail = |why: &str| match address {
         "" => Err(why.to_owned()),
@@ -211,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn takes_what_etcd_takes() {
+    fn accepts_what_etcd_accepts() {
         // (input, text, address, host, port)
         for (input, text, address, host, port) in [
             ("http://127.0.0.1:2379", "http://127.0.0.1:2379", "127.0.0.1:2379", "127.0.0.1", "2379"),
@@ -229,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_with_the_texts_of_etcd() {
+    fn invalid_urls_are_rejected_with_etcd_errors() {
         for (input, error) in [
             ("foo", "URL scheme must be http, https, unix, or unixs: foo"),
             ("", "URL scheme must be http, https, unix, or unixs: "),
@@ -257,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn binding_needs_an_address() {
+    fn listen_url_needs_an_ip_address() {
         for (input, error) in [
             ("http://localhost:1", None),
             ("http://0.0.0.0:1", None),

@@ -1,11 +1,11 @@
-//! What a call in flight remembers beside its HTTP/2 stream.
+//! The gRPC state of a call in flight, kept alongside the state of its HTTP/2 stream.
 //!
 //! ```text
-//!              one message complete                 answered
-//!   Receiving ──────────────────────► Announced ──────────────► Done
+//!              one message complete                 finished
+//!   Receiving ──────────────────────► Reported ───────────────► Done
 //!       │  (streaming: at once)          │  ▲ messages in, until HalfClosed
 //!       │                                │
-//!       └──► Done: refused here          └──► Done + Cancelled: reset, deadline, broken input
+//!       └──► Done: rejected here         └──► Done + Cancelled: reset, deadline, malformed input
 //! ```
 
 use super::frame::PREFIX_LEN;
@@ -15,34 +15,35 @@ use super::status::Code;
 use crate::h2::{Connection, StreamKey, abuse::STREAM_COST_BYTES};
 use std::time::Instant;
 
-/// Names a call for as long as it is in flight, and never another one of the same connection.
+/// Identifies a call on one connection. An ID is never reused for another call on that connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallId(pub(super) StreamKey);
 
 impl CallId {
-    /// The call as one number, to travel with a request through the engine.
+    /// Converts the ID to an integer, so that it can accompany a request through the engine.
     pub fn to_u64(self) -> u64 {
         u64::from(self.0.slot) << 32 | u64::from(self.0.id)
     }
 
-    /// The inverse of [`Self::to_u64`]. Of any other number, a call that is not in flight, or is another one.
+    /// Reverses [`Self::to_u64`]. An arbitrary number yields an ID that refers to no call, or to an unrelated
+    /// one.
     pub fn from_u64(number: u64) -> CallId {
         CallId(StreamKey { slot: (number >> 32) as u32, id: number as u32 })
     }
 }
 
-/// How far a call has come, as drawn above.
+/// The lifecycle of a call. The module documentation has a diagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Its one message is not complete; nobody above knows of it.
+    /// The request is incomplete, and the service layer does not know about the call yet.
     Receiving,
-    /// Reported, to be answered.
+    /// The call has been reported to the service layer, which must respond.
     Announced,
-    /// Over; the slot waits for the next.
+    /// The call has ended, and its slot can be reused.
     Done,
 }
 
-/// State of a call beside that of its stream. Its memory is reused by the next call in the slot.
+/// The state of one call. The next call in the same stream slot reuses its buffers.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) id: CallId,
@@ -50,28 +51,30 @@ pub(super) struct Call {
     pub(super) method: MethodId,
     pub(super) kind: MethodKind,
     pub(super) metadata: Metadata,
-    /// Body bytes not delivered yet, beginning at `inbox_read`. Used only for what one DATA frame does not hold.
+    /// Buffered request bytes, of which the first `inbox_read` have been delivered. An uncompressed message
+    /// at the start of a DATA frame that contains all of it bypasses this buffer.
     pub(super) inbox: Vec<u8>,
     pub(super) inbox_read: usize,
-    /// What the ledger knows of `inbox`, `metadata` and `charged_bytes`.
+    /// The memory currently accounted to the connection for `inbox`, `metadata` and `charged_bytes`.
     pub(super) noted_bytes: usize,
-    /// What the caller holds for it.
+    /// The memory that the service layer holds for this call.
     pub(super) charged_bytes: usize,
-    /// When its message was complete, if the time is told.
+    /// The time at which the call was reported, or `None` if [`CallStats`] has not been given the time.
     pub(super) begun: Option<Instant>,
-    /// What it passed since.
+    /// The timestamps of the call's later processing stages.
     pub(super) stages: Stages,
-    /// Length of its message.
+    /// The length of the most recent request message.
     pub(super) request_bytes: usize,
-    /// When the message of a stream that has begun must be complete; one message at a time.
+    /// For a streaming call, the deadline for completing the partially received message.
     pub(super) message_due: Option<Instant>,
-    /// An entry of that deadline, or of an earlier message's, is in the heap.
+    /// Whether the server's heap of message deadlines has an entry for this streaming call, possibly for an
+    /// earlier message.
     pub(super) timed: bool,
     pub(super) half_closed: bool,
     pub(super) headers_sent: bool,
-    /// What `begin_message` announced and was not pushed yet.
+    /// Bytes of the response message announced by `begin_message` that have not been pushed yet.
     pub(super) message_left: u64,
-    /// The prefix of that message, until the first push.
+    /// The gRPC prefix of the announced response message. It is sent with the first chunk.
     pub(super) prefix: Option<[u8; PREFIX_LEN]>,
 }
 
@@ -99,9 +102,13 @@ impl Call {
         }
     }
 
-    /// Begins the next call in the slot.
+    /// Reinitializes the slot for a new call.
     pub(super) fn restart(&mut self, id: CallId, half_closed: bool) {
-        debug_assert!(self.noted_bytes == 0, "{} bytes kept after the end", self.noted_bytes);
+        debug_assert!(
+            self.noted_bytes == 0,
+            "{} bytes of the previous call are still accounted",
+            self.noted_bytes
+        );
         self.id = id;
         self.stage = Stage::Receiving;
         self.begun = None;
@@ -117,7 +124,7 @@ impl Call {
         self.id == id && self.stage != Stage::Done
     }
 
-    /// The call becomes known to the layer above.
+    /// Marks the call as reported to the service layer and counts it as started. Later calls do nothing.
     pub(super) fn announce(&mut self, tally: &Tally) {
         if self.stage == Stage::Receiving {
             self.stage = Stage::Announced;
@@ -126,7 +133,7 @@ impl Call {
         }
     }
 
-    /// The call ends with `code`, whoever ended it.
+    /// Marks the call as done. If it had been reported, also records `code` in the statistics.
     pub(super) fn end(&mut self, code: Code, tally: &Tally) {
         if std::mem::replace(&mut self.stage, Stage::Done) != Stage::Announced {
             return;
@@ -138,7 +145,7 @@ impl Call {
         }
     }
 
-    /// A message of the call is complete.
+    /// Records that a complete request message of `len` bytes has arrived.
     pub(super) fn note_message(&mut self, len: usize, tally: &Tally) {
         self.announce(tally);
         self.message_due = None;
@@ -146,19 +153,20 @@ impl Call {
         tally.on_received(self.method, len);
     }
 
-    /// Whether a message of a stream has begun and has no time set.
+    /// Returns whether this streaming call has a partial message that has no deadline yet.
     pub(super) fn needs_time(&self) -> bool {
-        let begun = self.inbox.len() > self.inbox_read;
-        self.kind == MethodKind::Streaming && begun && self.message_due.is_none()
+        let has_partial_message = self.inbox.len() > self.inbox_read;
+        self.kind == MethodKind::Streaming && has_partial_message && self.message_due.is_none()
     }
 
-    /// Tells the ledger what the call holds now.
+    /// Updates the connection's memory accounting with the memory that the call holds now.
     pub(super) fn note(&mut self, http: &mut Connection) {
         let held = self.inbox.len() + self.metadata.text.len() + self.charged_bytes;
         http.note_held(held, std::mem::replace(&mut self.noted_bytes, held));
     }
 
-    /// Drops the messages read, without moving a long rest for each short one.
+    /// Discards delivered messages from the inbox. If undelivered bytes follow, they are moved only after
+    /// [`INBOX_READ_BYTES_MAX`] bytes have been delivered, to amortize the copy.
     pub(super) fn forget_read(&mut self) {
         if self.inbox_read == self.inbox.len() || self.kind == MethodKind::OneMessage {
             self.inbox.clear();
@@ -170,7 +178,7 @@ impl Call {
         }
     }
 
-    /// Gives back what a finished call holds.
+    /// Frees the buffers of a finished call and removes them from the connection's memory accounting.
     pub(super) fn release(&mut self, http: &mut Connection) {
         self.inbox.clear();
         self.inbox.shrink_to(KEPT_BYTES_MAX);
@@ -182,19 +190,19 @@ impl Call {
     }
 }
 
-/// The call of `id`, unless it is over.
+/// Returns the call with this ID, or `None` if it has ended.
 pub(super) fn live(calls: &mut [Call], id: CallId) -> Option<&mut Call> {
     calls.get_mut(id.0.slot()).filter(|call| call.is_live(id))
 }
 
-/// The same to look at.
+/// Returns a shared reference to the call with this ID, or `None` if it has ended.
 pub(super) fn live_in(calls: &[Call], id: CallId) -> Option<&Call> {
     calls.get(id.0.slot()).filter(|call| call.is_live(id))
 }
 
-/// Memory each buffer of a free slot keeps; the ledger charges a stream enough for that.
+/// Capacity that each buffer of a free slot retains. [`STREAM_COST_BYTES`] covers this memory.
 pub(super) const KEPT_BYTES_MAX: usize = 512;
-/// Messages read that may stand before unread ones in an inbox.
+/// Number of delivered bytes at which an inbox is compacted.
 const INBOX_READ_BYTES_MAX: usize = 16 << 10;
 
 const _: () = assert!(3 * KEPT_BYTES_MAX + size_of::<Call>() <= STREAM_COST_BYTES);

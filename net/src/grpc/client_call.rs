@@ -1,4 +1,5 @@
-//! A client's call over a stream of bytes, on a connection of its own: whoever drops it cancels the call.
+//! A single gRPC call on a dedicated connection, driven by polling an asynchronous byte stream. Dropping the
+//! [`ClientCall`] closes the connection, which cancels the call.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -9,28 +10,32 @@ use super::client::{Client, Event, Ticket};
 use super::{Code, Status};
 use crate::hpack::encode::Field;
 
-/// Bytes received at a time, inside a long message
+/// Read size in bytes while a large message is arriving.
 const READ_LEN: usize = 64 << 10;
 
-/// and otherwise: many calls wait for long, and have the buffer meanwhile.
+/// Read size in bytes at all other times. It is small because many calls wait for a long time, and each holds
+/// its buffer meanwhile.
 const READ_LEN_MIN: usize = 2 << 10;
 
-/// A call under way.
+/// A gRPC call in flight, together with the connection that it owns.
 pub struct Asking<C> {
     connection: C,
     client: Client,
     ticket: Ticket,
-    /// Received and not taken yet.
+    /// Received bytes that have not been parsed yet.
     input: Vec<u8>,
-    /// The message that is arriving, and how much of it is missing.
+    /// The received part of the current response message. It needs `missing` more bytes.
     message: Vec<u8>,
     missing: u64,
-    /// It is over.
+    /// Whether the call has ended.
     ended: bool,
 }
 
 impl<C: AsyncRead + AsyncWrite + Unpin> Asking<C> {
-    /// Begins a call, and ends its request behind the last of `messages`.
+    /// Starts a call to the method at `path`, with `fields` as additional headers. The request consists of
+    /// `messages`, which must not be empty.
+    ///
+    /// Nothing is written to `connection` until the call is polled.
     pub fn begin(connection: C, path: &str, fields: &[Field<'_>], messages: &[Vec<u8>]) -> Asking<C> {
         let mut client = Client::new();
         let ticket = client.begin(path, fields);
@@ -41,13 +46,25 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Asking<C> {
         Asking { connection, client, ticket, input, message, missing: 0, ended: false }
     }
 
-    /// The one answer of a call that has one.
+    /// Polls for the response of a unary call.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::poll_message`], or `Internal` if the call succeeds without a response
+    /// message.
     pub fn poll_whole(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<u8>, Status>> {
         let answer = ready!(self.poll_message(context));
-        Poll::Ready(answer.unwrap_or_else(|| Err(Status::new(Code::Internal, "the call has no answer"))))
+        Poll::Ready(
+            answer.unwrap_or_else(|| Err(Status::new(Code::Internal, "the call ended without a response"))),
+        )
     }
 
-    /// The next message, or an error that ends the call; none if it has ended.
+    /// Polls for the next response message. Returns `None` after the call has ended.
+    ///
+    /// # Errors
+    ///
+    /// Returns the status of the call if it fails, or `Unavailable` if the connection fails. Either error
+    /// ends the call.
     pub fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<u8>, Status>>> {
         loop {
             if self.ended {
@@ -68,7 +85,8 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Asking<C> {
         }
     }
 
-    /// Takes what was received, up to the end of a message.
+    /// Parses buffered input until a message is complete or the call ends. The outer error is a connection
+    /// error, and the inner one is the status of a failed call.
     fn hear(&mut self) -> Result<Option<Result<Vec<u8>, Status>>, &'static str> {
         let input = std::mem::take(&mut self.input);
         let mut rest = &input[..];
@@ -97,7 +115,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Asking<C> {
         Ok(heard)
     }
 
-    /// Sends what there is to say, and waits for more to hear.
+    /// Writes as much pending output as the connection accepts, and then polls for more input.
     fn poll_connection(&mut self, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
         while !self.client.output().is_empty() {
             match Pin::new(&mut self.connection).poll_write(context, self.client.output())? {

@@ -1,8 +1,8 @@
-//! Deadlines of calls: a heap that tolerates calls which ended long before.
+//! A min-heap of call deadlines with lazy deletion.
 //!
-//! Nearly every call with a deadline ends in time, so an entry is not removed with its call but found stale later:
-//! when its time comes, or when stale entries outnumber live calls and the heap is swept. Adding is O(1) in practice,
-//! since later calls mostly have later deadlines.
+//! Nearly every call ends before its deadline, so its entry is not removed at that point. A stale entry is
+//! dropped when it expires, or when stale entries outnumber live calls and the heap is swept. Insertion is
+//! O(1) in practice, because later calls usually have later deadlines.
 
 use super::call::CallId;
 use std::cmp::Reverse;
@@ -15,7 +15,8 @@ pub(super) struct Deadlines {
 }
 
 impl Deadlines {
-    /// Adds the deadline of a call. `live` tells whether a call is still in flight and `live_count` how many are.
+    /// Adds a deadline for `call`. `live` returns whether an entry's call still needs it, and `live_count` is
+    /// the number of calls in flight.
     pub(super) fn add(
         &mut self,
         at: Instant,
@@ -29,7 +30,7 @@ impl Deadlines {
         self.heap.push(Reverse((at, call.to_u64())));
     }
 
-    /// The next call whose deadline has passed; it may have ended before.
+    /// Removes and returns a call whose deadline has passed. The call may already have ended.
     pub(super) fn poll_due(&mut self, now: Instant) -> Option<CallId> {
         if self.next()? > now {
             return None;
@@ -37,13 +38,13 @@ impl Deadlines {
         self.heap.pop().map(|Reverse((_, id))| CallId::from_u64(id))
     }
 
-    /// The earliest deadline.
+    /// Returns the earliest deadline.
     pub(super) fn next(&self) -> Option<Instant> {
         self.heap.peek().map(|Reverse((at, _))| *at)
     }
 }
 
-/// Stale entries that are never worth a sweep.
+/// Number of stale entries that are always tolerated, so that a small heap is not swept repeatedly.
 const SWEEP_COUNT_MIN: usize = 64;
 
 #[cfg(test)]
@@ -52,7 +53,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn due_calls_come_in_order_and_the_heap_stays_small() {
+    fn deadlines_expire_in_order_and_stale_entries_are_swept() {
         let start = Instant::now();
         let mut deadlines = Deadlines::default();
         for n in 0..10_000u64 {

@@ -1,33 +1,39 @@
-//! The gRPC message prefix: one flag byte and a big-endian length, independent of DATA frames.
+//! gRPC message framing. Each message is preceded by a compression flag (one byte) and its length (four
+//! bytes, big-endian). Message boundaries are independent of HTTP/2 DATA frames.
 
 use super::status::{Code, Status};
 
-/// Bytes in front of every message.
+/// Length of the prefix of every message, in bytes.
 pub const PREFIX_LEN: usize = 5;
 
-/// The longest message that is sent, as in grpc-go: clients take no longer ones either.
+/// Maximum length of a sent message, in bytes. This is grpc-go's limit, and clients accept nothing longer.
 pub const SENT_LEN_MAX: u64 = i32::MAX as u64;
 
-/// What stands at the front of a body.
+/// The result of parsing the start of a request body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parsed<'a> {
-    /// A message and what follows it.
+    /// The body starts with a complete message.
     Message {
-        /// The sender compressed it.
+        /// Whether the message is compressed.
         compressed: bool,
-        /// The message, without prefix.
+        /// The message without its prefix.
         message: &'a [u8],
-        /// The rest of the body.
+        /// The bytes that follow the message.
         rest: &'a [u8],
     },
-    /// Not all there; `missing` more bytes are needed at least.
+    /// The first message is incomplete.
     Incomplete {
-        /// Of the message if its length is known, else of the prefix.
+        /// The number of bytes missing from the message or, if its length is not known yet, from the prefix.
         missing: usize,
     },
 }
 
-/// Parses the front of `body`. Errors, with grpc-go's texts, as soon as the prefix is bad.
+/// Parses the first message in `body`.
+///
+/// # Errors
+///
+/// Returns `ResourceExhausted` as soon as the prefix announces more than `message_len_max` bytes, and
+/// `Internal` if a complete message has an invalid compression flag. The texts are grpc-go's.
 pub fn parse(body: &[u8], message_len_max: usize) -> Result<Parsed<'_>, Status> {
     let Some((prefix, rest)) = body.split_first_chunk::<PREFIX_LEN>() else {
         return Ok(Parsed::Incomplete { missing: PREFIX_LEN - body.len() });
@@ -47,16 +53,22 @@ pub fn parse(body: &[u8], message_len_max: usize) -> Result<Parsed<'_>, Status> 
     Ok(Parsed::Message { compressed: flag == 1, message, rest })
 }
 
-/// The prefix of a message of `len` bytes.
+/// Returns the prefix for a message of `len` bytes.
 ///
-/// Panics when `len` does not fit 32 bits: who begins a message looks at [`SENT_LEN_MAX`] first.
+/// # Panics
+///
+/// Panics if `len` does not fit in 32 bits. Callers check it against [`SENT_LEN_MAX`] first.
 pub fn prefix(compressed: bool, len: u64) -> [u8; PREFIX_LEN] {
-    let len = u32::try_from(len).unwrap_or_else(|_| panic!("gRPC message of {len} bytes"));
+    let len = u32::try_from(len).unwrap_or_else(|_| panic!("gRPC message of {len} bytes is too long"));
     let [a, b, c, d] = len.to_be_bytes();
     [u8::from(compressed), a, b, c, d]
 }
 
-/// Appends what `fill` appends as one message.
+/// Appends one message to `out`: a prefix, followed by the bytes that `fill` appends.
+///
+/// # Panics
+///
+/// Panics if the length of the message does not fit in 32 bits.
 pub fn put(out: &mut Vec<u8>, compressed: bool, fill: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; PREFIX_LEN]);
@@ -70,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fronts_of_bodies() {
+    fn complete_and_partial_messages_are_parsed() {
         let check = |body: &[u8], expected: Parsed<'_>| assert_eq!(parse(body, 10).unwrap(), expected);
         check(&[], Parsed::Incomplete { missing: 5 });
         check(&[0, 0, 0], Parsed::Incomplete { missing: 2 });
@@ -80,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_fronts() {
+    fn invalid_prefixes_are_rejected_with_grpc_go_errors() {
         let check = |body: &[u8], code: Code, text: &str| {
             let status = parse(body, 2_097_152).unwrap_err();
             assert_eq!((status.code, &*status.message), (code, text));

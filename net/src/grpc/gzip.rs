@@ -1,10 +1,12 @@
-//! Gzip of single messages. Clients rarely ask for it, so nothing here is kept between messages.
+//! Gzip compression of individual messages. Clients rarely use it, so no compressor state is cached between
+//! messages.
 
 use super::status::{Code, Status};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use std::io::{ErrorKind, Read, Write};
 
-/// Replaces `out` by the inflated `message`, at most `len_max` bytes of it; errors carry grpc-go's texts.
+/// Decompresses `message` into `out`, replacing its contents. Fails with grpc-go's error text if the data is
+/// invalid or expands to more than `len_max` bytes.
 pub(super) fn inflate(message: &[u8], len_max: usize, out: &mut Vec<u8>) -> Result<(), Status> {
     out.clear();
     let mut bounded = GzDecoder::new(message).take(len_max as u64 + 1);
@@ -24,7 +26,7 @@ pub(super) fn inflate(message: &[u8], len_max: usize, out: &mut Vec<u8>) -> Resu
     Ok(())
 }
 
-/// What Go's gzip reader says of the same bytes.
+/// Returns the error text that Go's gzip reader produces for the same failure.
 fn go_text(error: &std::io::Error) -> &'static str {
     match error.kind() {
         ErrorKind::UnexpectedEof => "unexpected EOF",
@@ -33,13 +35,13 @@ fn go_text(error: &std::io::Error) -> &'static str {
     }
 }
 
-/// Appends the gzip form of `message` to `out`.
+/// Compresses `message` and appends the result to `out`.
 pub(super) fn deflate(message: &[u8], out: &mut Vec<u8>) {
     let mut encoder = GzEncoder::new(out, Compression::default());
     encoder.write_all(message).and_then(|()| encoder.try_finish()).expect("writing to a Vec cannot fail");
 }
 
-/// Bytes of a gzip header without optional parts.
+/// Length of a gzip header without optional fields, in bytes.
 const HEAD_LEN: usize = 10;
 
 #[cfg(test)]
@@ -47,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trip_and_bound() {
+    fn messages_round_trip_and_oversized_or_corrupt_input_is_rejected() {
         let plain = b"wine dark sea ".repeat(1000);
         let (mut packed, mut out) = (Vec::new(), Vec::new());
         deflate(&plain, &mut packed);

@@ -1,35 +1,38 @@
-//! Requests that are no gRPC, on a web's port: health, version, metrics and JSON over HTTP/2, as `curl` asks for them.
+//! Plain HTTP requests that arrive on an HTTP/2 connection, such as `curl` requesting `/health`, `/metrics`
+//! or the JSON gateway on a TLS port.
 //!
-//! The layer above answers them like those over HTTP/1.1.
+//! This module only collects the headers and the body of each request. The caller responds using
+//! [`crate::http`], as it does for HTTP/1.1.
 
 use super::call::CallId;
 use crate::h2::{Connection, Reason, abuse::MEMORY_FULL};
 use crate::hpack::{FieldList, FieldName};
 
-/// Requests of a connection that may wait for an answer; more are refused.
+/// Maximum number of plain HTTP requests in flight on one connection. Further streams are refused.
 pub const PAGES_MAX: usize = 4096;
 
-/// A request for a page.
+/// A plain (non-gRPC) HTTP request received over HTTP/2.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// To be named with the answer.
+    /// Identifies the stream on which to respond.
     pub call: CallId,
-    /// `GET`, …
+    /// The request method, such as `GET`.
     pub method: String,
-    /// Path and query.
+    /// The path and the query string.
     pub target: String,
-    /// The host, with its port.
+    /// The `:authority` or `host` header, including any port.
     pub host: String,
-    /// The `origin` header, or nothing.
+    /// The `origin` header, or an empty string.
     pub origin: String,
-    /// Headers that are for the call that it may become, in lower case.
+    /// The headers that the JSON gateway forwards to its gRPC call, with lowercase names.
     pub credentials: Vec<(&'static str, Vec<u8>)>,
-    /// All of it, or more than anybody here may send.
+    /// The request body. An oversized body is cut off just after it exceeds the size limit.
     pub body: Vec<u8>,
 }
 
 impl Page {
-    /// What the fields ask for. None if it is a gRPC call, by the rule of etcd's `grpcHandlerFunc`.
+    /// Builds a request from its headers. Returns `None` for a gRPC call, which is recognized by its content
+    /// type as in etcd's `grpcHandlerFunc`.
     pub(super) fn read(call: CallId, fields: &FieldList) -> Option<Page> {
         let is_grpc = |value: &[u8]| value.windows(GRPC.len()).any(|part| part == GRPC);
         if fields.iter().any(|(name, value)| name == FieldName::ContentType && is_grpc(value)) {
@@ -65,25 +68,26 @@ impl Page {
     }
 }
 
-/// Those of a connection, each until it is answered.
+/// The plain HTTP requests of one connection whose responses have not ended yet.
 ///
-/// A body that never ends costs its sender one of these places, and what the connection's ledger allows.
+/// A request whose body never ends occupies one of the [`HTTP_REQUESTS_MAX`] entries, and its body counts
+/// towards the connection's memory limit.
 #[derive(Debug, Default)]
 pub(super) struct Pages(Vec<Open>);
 
 #[derive(Debug)]
 struct Open {
     call: CallId,
-    /// Until the layer above has it.
+    /// The request, until [`HttpRequests::poll`] passes it to the caller.
     page: Option<Page>,
-    /// Its body has ended.
+    /// Whether the body has ended or has exceeded the size limit.
     is_whole: bool,
-    /// What the ledger knows of the body.
+    /// The memory accounted to the connection for the body.
     noted_bytes: usize,
 }
 
 impl Pages {
-    /// A request has begun; without a body it `is_whole`.
+    /// Adds a request whose headers have arrived. `is_complete` is true if it has no body.
     pub(super) fn begin(&mut self, page: Page, is_whole: bool, http: &mut Connection) {
         if self.0.len() == PAGES_MAX {
             return http.reset(page.call.0, Reason::RefusedStream);
@@ -91,7 +95,8 @@ impl Pages {
         self.0.push(Open { call: page.call, page: Some(page), is_whole, noted_bytes: 0 });
     }
 
-    /// Part of a body has come. More than `len_max` is not read: the layer above will refuse it.
+    /// Appends `payload` to the body of a request. Once the body exceeds `len_max` bytes, the request is
+    /// treated as complete so that the caller can reject it.
     pub(super) fn on_data(
         &mut self,
         call: CallId,
@@ -113,19 +118,20 @@ impl Pages {
         open.is_whole = is_end || page.body.len() > len_max;
     }
 
-    /// Whoever asked is gone. What is being answered finds out by itself.
+    /// Drops a request whose stream was reset. A request that the caller already has is kept until the caller
+    /// ends its response.
     pub(super) fn on_reset(&mut self, call: CallId, http: &mut Connection) {
         if self.0.iter().any(|open| open.call == call && open.page.is_some()) {
             self.end(call, http);
         }
     }
 
-    /// The next whole one.
+    /// Takes the next complete request.
     pub(super) fn poll(&mut self) -> Option<Page> {
         self.0.iter_mut().find(|open| open.is_whole && open.page.is_some())?.page.take()
     }
 
-    /// It is answered.
+    /// Removes a request and releases the memory accounted for it.
     pub(super) fn end(&mut self, call: CallId, http: &mut Connection) {
         let Some(at) = self.0.iter().position(|open| open.call == call) else { return };
         http.note_held(0, self.0.remove(at).noted_bytes);

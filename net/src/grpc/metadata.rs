@@ -1,5 +1,7 @@
-//! What the fields of a request say to a gRPC server, judged in grpc-go's order (`operateHeaders` of its
-//! http2_server.go, then `handleStream` of its server.go) and with its texts.
+//! Parses and validates the headers of a gRPC request.
+//!
+//! The checks run in the same order as in grpc-go (`operateHeaders` in `http2_server.go`, then `handleStream`
+//! in `server.go`) and fail with the same error texts.
 
 use super::status::{Code, Status};
 use crate::hpack::{FieldList, FieldName};
@@ -7,68 +9,71 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::time::Duration;
 
-/// A method as the caller's route table numbers it.
+/// The number that the caller's route table assigns to a method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MethodId(pub u16);
 
-/// How many messages a method takes.
+/// The number of request messages that a method accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MethodKind {
-    /// Exactly one: unary and server-streaming methods.
+    /// Exactly one message, as in unary and server-streaming methods.
     OneMessage,
-    /// Any number: client-streaming and bidirectional methods.
+    /// Any number of messages, as in client-streaming and bidirectional methods.
     Streaming,
 }
 
-/// What the caller knows of a path.
+/// The result of looking up a method in the route table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lookup {
-    /// A method it serves.
+    /// The method exists.
     Method(MethodId, MethodKind),
-    /// The service exists, the method does not.
+    /// The service exists but has no such method.
     UnknownMethod,
-    /// Not even the service exists.
+    /// The service does not exist.
     UnknownService,
 }
 
-/// The caller's route table: service and method, as in `etcdserverpb.KV` and `Put`.
+/// The caller's route table. It looks up a service and a method name, such as `etcdserverpb.KV` and `Put`.
 pub type Route = fn(service: &str, method: &str) -> Lookup;
 
-/// The fields of a request that outlive its header block.
+/// The request headers that are kept for the lifetime of a call.
 #[derive(Debug, Default)]
 pub struct Metadata {
     has_leader: bool,
     from_gateway: bool,
-    /// Requests may be compressed with gzip and answers shall be.
+    /// Whether requests may be compressed with gzip. If so, responses are compressed too.
     pub(super) gzip: bool,
     pub(super) timeout: Option<Duration>,
-    /// Texts of the ranges below.
+    /// The buffer that the ranges in the other fields refer to.
     pub(super) text: Vec<u8>,
     token: Option<Range<usize>>,
     authorization: Option<Range<usize>>,
     client_api_version: Option<Range<usize>>,
-    /// The response's content type where it is not plain `application/grpc`.
+    /// The content type of the response, if it is not plain `application/grpc`.
     content_type: Option<Range<usize>>,
 }
 
 impl Metadata {
-    /// The client wants an error rather than service by a member without leader (`hasleader: true`).
+    /// Returns whether the client sent `hasleader: true`, which asks for the call to fail if this member has
+    /// no leader.
     pub fn has_leader(&self) -> bool {
         self.has_leader
     }
 
-    /// The call came through the JSON gateway: a certificate's name says nothing about the user then.
+    /// Returns whether the call came through the JSON gateway. If so, the client certificate does not
+    /// identify the user.
     pub fn from_gateway(&self) -> bool {
         self.from_gateway
     }
 
-    /// The auth token: `token`, else `authorization`, without a leading `Bearer `.
+    /// Returns the auth token from the `token` header, or else from `authorization`, without any `Bearer `
+    /// prefix.
     pub fn auth_token(&self) -> Option<&[u8]> {
         let token = &self.text[self.token.clone().or(self.authorization.clone())?];
         Some(token.strip_prefix(b"Bearer ").unwrap_or(token))
     }
 
-    /// `client-api-version` as sent; the caller refuses what is not UTF-8.
+    /// Returns the raw `client-api-version` header. The caller must check that it is valid UTF-8.
     pub fn client_api_version(&self) -> Option<&[u8]> {
         Some(&self.text[self.client_api_version.clone()?])
     }
@@ -92,7 +97,8 @@ impl Metadata {
         Some(start..self.text.len())
     }
 
-    /// Takes a content type over; false when it is not gRPC's.
+    /// Records the content type to use in the response. Returns `false` if `value` is not a gRPC content
+    /// type.
     fn accept_content_type(&mut self, value: &[u8]) -> bool {
         if value == CONTENT_TYPE {
             return true;
@@ -100,7 +106,7 @@ impl Metadata {
         let lower = value.to_ascii_lowercase();
         match lower.strip_prefix(CONTENT_TYPE) {
             Some([]) => true,
-            // The subtype is echoed behind a plus, whichever separator it came with.
+            // The response echoes the subtype after a `+`, even if the request used `;`.
             Some([b'+' | b';', subtype @ ..]) => {
                 if !subtype.is_empty() {
                     self.content_type = self.keep(&[CONTENT_TYPE, b"+", subtype].concat());
@@ -112,16 +118,16 @@ impl Metadata {
     }
 }
 
-/// A request refused by its fields, with the HTTP status that goes with it.
+/// The response to a request that is rejected because of its headers.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) http_status: &'static [u8],
     pub(super) status: Status,
-    /// Whoever asks is no gRPC client but, by all signs, a person with a browser or curl: the answer has a body.
+    /// Whether to add an explanatory text body, because the request appears to come from a browser or `curl`.
     pub(super) explain: bool,
 }
 
-/// Reads the fields of a request into `metadata`, replacing what it held, and finds its method.
+/// Parses the request headers into `metadata`, replacing its contents, and looks up the method.
 pub(super) fn read(
     fields: &FieldList,
     route: Route,
@@ -159,8 +165,8 @@ pub(super) fn read(
     }
     if authority_count > 1 || host_count > 1 {
         let text = format!(
-            "num values of :authority: {authority_count}, num values of host: {host_count}, both must only have 1 value \
-             as per HTTP/2 spec"
+            "num values of :authority: {authority_count}, num values of host: {host_count}, both must only \
+             have 1 value as per HTTP/2 spec"
         );
         return Err(refusal(b"400", Code::Internal, text));
     }
@@ -214,7 +220,8 @@ fn refusal(http_status: &'static [u8], code: Code, text: String) -> Refusal {
     Refusal { http_status, status: Status::new(code, text), explain: false }
 }
 
-/// Parses `grpc-timeout`: up to eight digits and a unit. Errors are grpc-go's texts.
+/// Parses a `grpc-timeout` value, which is up to eight digits followed by a unit. The error texts are
+/// grpc-go's.
 fn parse_timeout(value: &[u8]) -> Result<Duration, String> {
     let fail = |what: &str| Err(format!("transport: timeout {what}: {}", quoted(value)));
     let Some((unit, digits)) = value.split_last().filter(|(_, digits)| !digits.is_empty()) else {
@@ -239,7 +246,7 @@ fn parse_timeout(value: &[u8]) -> Result<Duration, String> {
     Ok(Duration::from_nanos(count.saturating_mul(nanos).min(i64::MAX as u64)))
 }
 
-/// Go's `%q`: quoted, with backslash escapes for what is not printable.
+/// Quotes `bytes` like Go's `%q`, with backslash escapes for unprintable bytes.
 fn quoted(bytes: &[u8]) -> Cow<'static, str> {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
@@ -260,9 +267,9 @@ fn quoted(bytes: &[u8]) -> Cow<'static, str> {
     Cow::Owned(out)
 }
 
-/// The content type of gRPC, with or without a subtype behind it.
+/// The gRPC content type. A request may add a subtype to it.
 const CONTENT_TYPE: &[u8] = b"application/grpc";
-/// Eight digits and a unit.
+/// Maximum length of a `grpc-timeout` value: eight digits and a unit.
 const TIMEOUT_LEN_MAX: usize = 9;
 
 #[cfg(test)]
@@ -292,7 +299,7 @@ mod tests {
         [(":method", "POST"), (":path", "/a.KV/Put"), ("content-type", "application/grpc")];
 
     #[test]
-    fn a_full_request() {
+    fn all_supported_headers_are_parsed() {
         let more = [
             ("grpc-timeout", "250m"),
             ("grpc-encoding", "gzip"),
@@ -313,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals() {
+    fn invalid_headers_are_rejected_with_grpc_go_errors() {
         let check = |at: usize, line: (&'static str, &'static str), http: &str, code: Code, text: &str| {
             let mut lines = GOOD.to_vec();
             if at < 3 {
@@ -406,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn timeouts() {
+    fn timeouts_are_parsed_in_every_unit() {
         let check = |text: &str, expected: Duration| assert_eq!(parse_timeout(text.as_bytes()), Ok(expected));
         check("1n", Duration::from_nanos(1));
         check("5u", Duration::from_micros(5));
@@ -417,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn go_quoting() {
+    fn quoting_matches_go() {
         let check = |bytes: &[u8], expected: &str| assert_eq!(quoted(bytes), expected);
         check(b"a\"b\\", r#""a\"b\\""#);
         check(b"\t\x01\xff", r#""\t\x01\xff""#);

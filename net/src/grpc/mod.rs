@@ -1,90 +1,87 @@
-//! gRPC over HTTP/2 for one server connection, sans-IO, answering as grpc-go does inside etcd's plain client port.
+//! gRPC over HTTP/2 for one connection, as a sans-IO state machine that behaves like grpc-go in etcd.
 //!
-//! [`Server`] is all a driver needs: bytes in, calls out, answers in, bytes out. Errors that need no knowledge of the
-//! methods (wrong content type, unknown method, truncated or oversized messages, deadlines ...) are answered here and
-//! never reach the caller. It reads no clock and touches no socket; it is single-threaded and need not be `Send`.
+//! [`Server`] turns received bytes into calls, and responses into bytes to send. It handles the errors that
+//! do not depend on the method (wrong content type, unknown method, truncated or oversized message, expired
+//! deadline) itself. It does not read the clock or use a socket, and it stays on one thread.
 //!
-//! # The driver's contract
+//! [`metadata`] parses request headers, [`frame`] parses the message prefix, [`status`] encodes the outcome
+//! of a call, and [`stats`] counts calls for the metrics. [`http`] handles requests on the same connection
+//! that are not gRPC. [`client`] and [`client_call`] implement the client side, for calls that the server
+//! makes to itself.
 //!
-//! Per connection the driver owns a read buffer of at least [`crate::h2::INPUT_LEN_MIN`] bytes (256 KiB is good) and
-//! a [`Server`]; the server owns its output buffer. One turn:
+//! # Driving a connection
 //!
-//! 1. Read into the free part of the buffer. Let `input` be all unread bytes.
-//! 2. `while let Some(event) = server.poll_event(now, &mut input)?`: hand the event on. An event borrows from `input`
-//!    and from the server, so what must outlive the handling is copied (or encoded into a proposal) there and then;
-//!    the answer is given after the event is dropped, at once or in a later turn, by its [`CallId`].
-//! 3. Give answers, also those that completed meanwhile elsewhere; then `while let Some((call, budget)) =
-//!    server.poll_writable()` for long answers and streams that asked ([`Server::begin_message`],
-//!    [`Server::want_writable`]).
-//! 4. Send [`Server::output`] in one call and report what the socket took with [`Server::consume_output`], which may
-//!    free room: go back to 3 until the output stays empty or the socket is full.
-//! 5. If `input` is not empty and [`Server::wants_input`] was false in step 2, go back to 2 once output has gone.
-//!    Otherwise what is left is an incomplete frame: move it to the front of the buffer and read more.
-//! 6. When [`Server::next_timeout`] has come, call [`Server::handle_timeout`], then go on with 2 (it may have queued
-//!    events) and 4. Ask for the next timeout again after every turn.
+//! For each connection, the caller owns a [`Server`] and a read buffer of at least
+//! [`crate::h2::INPUT_LEN_MIN`] bytes (256 KiB works well). The server owns the output buffer. One event-loop
+//! iteration does the following:
 //!
-//! On any `Err` the connection is over: send what is in the output (it holds the GOAWAY, if one is due), close, and
-//! treat all calls of the connection as cancelled. The same holds when the socket closes. After
-//! [`Server::shutdown`] go on as usual until [`Server::is_drained`], then close.
+//! 1. Read from the socket into the free part of the buffer. Let `input` be all unprocessed bytes.
+//! 2. Call [`Server::poll_event`] until it returns `None`, and handle each event. An event borrows from
+//!    `input` and from the server, so copy anything that is needed later, or encode it into a proposal. After
+//!    dropping the event, respond by its [`CallId`], either immediately or in a later iteration.
+//! 3. Write responses, including those that completed elsewhere in the meantime. Then call
+//!    [`Server::poll_writable`] until it returns `None`, to continue large responses and streams (see
+//!    [`Server::begin_message`] and [`Server::want_writable`]).
+//! 4. Write [`Server::output`] to the socket in one call, and pass the number of bytes written to
+//!    [`Server::consume_output`]. This may make calls writable, so repeat from step 3 until the output stays
+//!    empty or the socket is full.
+//! 5. If `input` is not empty and [`Server::wants_input`] was false in step 2, return to step 2 once output
+//!    has been sent. Otherwise the remaining input is an incomplete frame: move it to the front of the buffer
+//!    and read more.
+//! 6. If [`Server::next_timeout`] has passed, call [`Server::handle_timeout`]. It may queue events and
+//!    output, so repeat steps 2 and 4. Query the next timeout again after every iteration.
 //!
-//! # The caller's side of a call
+//! Any `Err` ends the connection. Send the remaining output, which contains the GOAWAY frame, close the
+//! socket, and treat all calls of the connection as cancelled. Treat them as cancelled too if the socket
+//! closes. After [`Server::shutdown`], continue as usual until [`Server::is_drained`] returns true, and then
+//! close the socket.
 //!
-//! - A call with one request message (unary or server-streaming) is a single [`Event::Request`].
-//! - A call with a stream of messages is [`Event::Call`], then [`Event::Message`]s, then [`Event::HalfClosed`].
-//! - [`Event::Cancelled`] ends a call from outside: reset by the client, past its deadline, or broken input. The
-//!   client has been told already; later answers to that call are ignored.
+//! # The events of a call
 //!
-//! Every call that was announced and not cancelled is answered exactly once, by [`Server::reply_unary`],
-//! [`Server::reply_error`] or [`Server::finish`]. Answers to a call that is gone are dropped silently and return
-//! `false`: a client may vanish at any time, so this is no error.
+//! - A call with one request message (unary or server-streaming) produces a single [`Event::Request`].
+//! - A call with a stream of request messages produces [`Event::Call`], any number of [`Event::Message`]
+//!   events, and then [`Event::HalfClosed`].
+//! - [`Event::Cancelled`] means that the client reset the call, its deadline expired, or its input was
+//!   malformed. The client already knows that the call has ended.
 //!
-//! # Answers of any size
+//! The caller must end every call that was reported and not cancelled exactly once, with
+//! [`Server::reply_unary`], [`Server::reply_error`] or [`Server::finish`]. For a call that has already ended,
+//! these methods do nothing and return `false`. That is not an error, because a client may disappear at any
+//! time.
 //!
-//! gRPC puts the length first. [`Server::begin_message`] takes it; from then on [`Server::poll_writable`] names the
-//! call whenever its windows and the output have room, and the caller adds about `budget` bytes with
-//! [`Server::push_chunk`] until the announced length is reached, then finishes. A caller that must wait for its data
-//! simply pushes later: it is asked again only after a push, or after [`Server::want_writable`].
+//! # Large responses
+//!
+//! A gRPC message starts with its length, so the caller first passes the total length to
+//! [`Server::begin_message`]. [`Server::poll_writable`] then reports the call, with a budget in bytes,
+//! whenever the flow-control windows and the output can take more data. The caller adds about that many bytes
+//! with [`Server::push_chunk`], and finishes the call when the message is complete.
+//!
+//! If the data is not available yet, the caller can push it later. The call is reported again only after a
+//! push or a call to [`Server::want_writable`].
 //!
 //! # Differences from grpc-go
 //!
-//! Compared frame by frame with grpc-go 1.71; what is left is deliberate. Credit is returned in larger steps, and no
-//! PINGs measure the bandwidth. HTTP/2's own rules are kept where grpc-go is lenient: `te` other than `trailers`, a
-//! missing `:path` or `:scheme`, a wrong `content-length` and frames for idle or closed streams are errors. `-bin`
-//! fields, which etcd does not use, are not decoded. The reset behind an answer given before the end of its request
-//! comes a little later, so that it is mostly not needed. A call that ends with its HEADERS gets its `EOF` at once.
+//! The behaviour was compared frame by frame with grpc-go 1.71. The remaining differences are deliberate:
+//!
+//! - Flow-control credit is returned in larger steps, and no PINGs are sent to estimate the bandwidth.
+//! - HTTP/2 rules are enforced more strictly. A `te` other than `trailers`, a missing `:path` or `:scheme`, a
+//!   wrong `content-length`, and frames for idle or closed streams are errors.
+//! - Binary (`-bin`) headers, which etcd does not use, are not decoded.
+//! - If a response ends before its request, RST_STREAM is delayed briefly, which usually makes it
+//!   unnecessary.
+//! - A call whose request ends with its HEADERS frame fails with `EOF` immediately.
 
-// Codes, and messages as header values.
-pub mod status;
-
-// What the request's fields say: method, deadline, encoding, tokens.
-pub mod metadata;
-
-// The five bytes in front of a message.
-pub mod frame;
-
-// Gzip in both directions, bounded.
-mod gzip;
-
-// Deadlines of the calls in flight.
-mod deadline;
-
-// What calls add up to, and which took long.
-pub mod stats;
-
-// What a call in flight remembers.
 pub mod call;
-
-// Requests that are no calls.
-pub mod http;
-
-// All of the above over an HTTP/2 connection: the driver's side.
-pub mod server;
-
-// The other end of such a connection.
 pub mod client;
-
-// One call of such a client over a stream of bytes.
 pub mod client_call;
+mod deadline;
+pub mod frame;
+mod gzip;
+pub mod http;
+pub mod metadata;
+pub mod server;
+pub mod stats;
+pub mod status;
 
 pub use call::CallId;
 pub use client::Client;

@@ -1,101 +1,106 @@
-//! What all calls of a core add up to, by method: the numbers behind Go's gRPC metrics, and what each call passed until
-//! it was over.
+//! Per-thread statistics of gRPC calls: the counters behind etcd's gRPC metrics, and the timings of completed
+//! calls.
 //!
-//! Counted where a call begins and ends, so unary calls and streams alike. Nothing here reads a clock: the driver says
-//! once a turn what time it is, and takes the calls that are over when their answers have been handed to their sockets.
+//! Calls are counted when they start and end, so unary and streaming calls are treated alike. This module
+//! does not read the clock. The event loop sets the time once per iteration, and collects the completed calls
+//! after it has passed their responses to the sockets.
 
 use super::metadata::MethodId;
 use super::status::Code;
 use std::cell::{Cell, RefCell};
 use std::time::Instant;
 
-/// Status codes there are.
+/// The number of gRPC status codes.
 pub const CODE_COUNT: usize = 17;
-/// Room for calls that are over which is kept.
+/// Capacity that the list of completed calls retains after it is drained.
 const ENDED_KEPT_MAX: usize = 1024;
 
-/// Counts of one method.
+/// The counters of one method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Calls begun: all fields and, if the method takes one, the message were there.
+    /// Calls started. A call starts when its headers have arrived and, if the method takes a single request,
+    /// that message too.
     pub started: u64,
-    /// Messages received.
+    /// Request messages received.
     pub received: u64,
-    /// Messages sent.
+    /// Response messages sent.
     pub sent: u64,
-    /// Calls ended, by status code.
+    /// Calls completed, indexed by status code.
     pub handled: [u64; CODE_COUNT],
 }
 
-/// What a call passed on its way, by the turns that noticed; nothing where it did not come so far.
+/// The times at which a call reached each processing stage, with the resolution of an event-loop iteration. A
+/// field is `None` if the call did not reach that stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stages {
-    /// It went on: a write was handed to the log, a read got what it waited for last. A read that waits for nothing
-    /// has none.
+    /// The time at which a write was passed to the WAL, or at which a read finished its last wait. It is
+    /// `None` for a read that never waited.
     pub started: Option<Instant>,
-    /// A write was durable.
+    /// The time at which a write became durable.
     pub durable: Option<Instant>,
-    /// Its answer was made, from what was applied and published.
+    /// The time at which the response was built from applied and published state.
     pub answered: Option<Instant>,
 }
 
-/// A call that is over.
+/// The record of one completed call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ended {
-    /// Which method.
+    /// The method that was called.
     pub method: MethodId,
-    /// When it came.
+    /// The time at which the request arrived.
     pub begun: Instant,
-    /// What it passed.
+    /// The times of the intermediate processing stages.
     pub stages: Stages,
-    /// Length of its last message.
+    /// The length of the last request message.
     pub request_bytes: usize,
-    /// How it ended.
+    /// The final status code.
     pub code: Code,
 }
 
-/// The sums of one core, shared by its connections.
+/// The call statistics of one thread, shared by all of its connections.
 #[derive(Debug, Default)]
 pub struct Tally {
     methods: RefCell<Vec<Counts>>,
-    /// Bytes of messages, without prefixes.
+    /// Total length of the received messages, without their prefixes.
     received_bytes: Cell<u64>,
     sent_bytes: Cell<u64>,
-    /// The time of this turn, once it was told.
+    /// The time of the current event-loop iteration, if it has been set.
     now: Cell<Option<Instant>>,
-    /// Whether calls that are over are kept.
+    /// Whether completed calls are recorded in `completed`.
     keeps: Cell<bool>,
-    /// Calls over since they were taken; their number is bounded by that of calls in flight.
+    /// Calls completed since the last drain. The list is drained in every iteration, so its length is bounded
+    /// by the number of calls in flight.
     ended: RefCell<Vec<Ended>>,
 }
 
 impl Tally {
-    /// From now on calls that are over are kept for [`Self::take_ended`], which the driver calls once a turn.
+    /// Starts recording completed calls. The caller must then call [`Self::drain_completed`] in every
+    /// event-loop iteration.
     pub fn keep_ended(&self) {
         self.keeps.set(true);
     }
 
-    /// It is now this late.
+    /// Sets the current time, which is used to timestamp calls.
     pub fn advance(&self, now: Instant) {
         self.now.set(Some(now));
     }
 
-    /// The time of this turn, if anybody told it.
+    /// Returns the time last passed to [`Self::advance`], if any.
     pub fn now(&self) -> Option<Instant> {
         self.now.get()
     }
 
-    /// The counts by method, as far as methods were called.
+    /// Returns the counters, indexed by [`MethodId`] up to the highest ID that has been called.
     pub fn counts(&self) -> Vec<Counts> {
         self.methods.borrow().clone()
     }
 
-    /// Bytes of messages received and sent.
+    /// Returns the total bytes of messages received and sent, in that order, without their prefixes.
     pub fn bytes(&self) -> (u64, u64) {
         (self.received_bytes.get(), self.sent_bytes.get())
     }
 
-    /// Takes the calls that are over, in order.
+    /// Passes each recorded call to `each` in order of completion, and then clears the list.
     pub fn take_ended(&self, mut each: impl FnMut(&Ended)) {
         let mut ended = self.ended.borrow_mut();
         ended.iter().for_each(&mut each);
@@ -121,7 +126,6 @@ impl Tally {
         self.with(method, |counts| counts.handled[code as usize] += 1);
     }
 
-    /// A call is over.
     pub(super) fn on_ended(&self, ended: Ended) {
         if self.keeps.get() {
             self.ended.borrow_mut().push(ended);
@@ -143,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_that_are_over_are_kept_for_who_takes_them() {
+    fn completed_calls_are_recorded_only_when_enabled() {
         let begun = Instant::now();
         let tally = Tally::default();
         let call = |method| Ended {
@@ -159,7 +163,7 @@ mod tests {
             methods
         };
         tally.on_ended(call(1));
-        assert_eq!(taken(&tally), [] as [u16; 0], "nobody said that he would take them");
+        assert_eq!(taken(&tally), [] as [u16; 0], "calls must not be recorded before recording is enabled");
         tally.keep_ended();
         tally.on_ended(call(2));
         tally.on_ended(call(3));

@@ -1,18 +1,19 @@
-//! The outcome of a call: a code and a text (gRPC's `status.proto`, and "PROTOCOL-HTTP2.md" for its wire form).
+//! The status of a gRPC call, which consists of a code and a message. See gRPC's `status.proto`, and
+//! `PROTOCOL-HTTP2.md` for the wire format.
 
 use std::borrow::Cow;
 
-/// The codes are the engine's: its table of errors names them.
+/// The gRPC status codes. The engine defines them, because its error table assigns a code to each error.
 pub use engine::error::Code;
 
-/// The value of `grpc-status`.
+/// Returns `code` in decimal, as the value of a `grpc-status` header.
 pub fn digits(code: Code) -> &'static [u8] {
     const DIGITS: [&str; 17] =
         ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15", "16"];
     DIGITS[code as usize].as_bytes()
 }
 
-/// The code of a value of `grpc-status`.
+/// Parses the value of a `grpc-status` header. An unrecognized value yields [`Code::Unknown`].
 pub fn code_of(digits: &[u8]) -> Code {
     ALL.into_iter().find(|code| self::digits(*code) == digits).unwrap_or(Code::Unknown)
 }
@@ -37,26 +38,27 @@ const ALL: [Code; 17] = [
     Code::Unauthenticated,
 ];
 
-/// How a call ended.
+/// The outcome of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// For retry logic.
+    /// The status code, which clients use to decide whether to retry.
     pub code: Code,
-    /// For people, and for etcd's clients, which recognise errors by it.
+    /// The error message. etcd's clients identify errors by this exact text.
     pub message: Cow<'static, str>,
 }
 
 impl Status {
-    /// Success.
+    /// The status of a successful call.
     pub const OK: Status = Status { code: Code::Ok, message: Cow::Borrowed("") };
 
-    /// A status with a text.
+    /// Creates a status from a code and a message.
     pub fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Status {
         Status { code, message: message.into() }
     }
 }
 
-/// The value of `grpc-message`: everything but printable ASCII, and `%`, becomes `%XX`.
+/// Encodes `message` for the `grpc-message` header. `%` and all bytes that are not printable ASCII become
+/// `%XX`.
 pub fn percent_encoded(message: &str) -> Cow<'_, [u8]> {
     let plain = |byte: &u8| matches!(byte, b' '..=b'~') && *byte != b'%';
     let bytes = message.as_bytes();
@@ -74,7 +76,7 @@ pub fn percent_encoded(message: &str) -> Cow<'_, [u8]> {
     Cow::Owned(encoded)
 }
 
-/// The inverse of [`percent_encoded`]; what is no `%XX` stays.
+/// Reverses [`percent_encoded`]. Invalid escapes are left unchanged.
 pub fn percent_decoded(value: &[u8]) -> String {
     let digit = |at: usize| char::from(*value.get(at)?).to_digit(16);
     let mut bytes = Vec::with_capacity(value.len());
@@ -116,10 +118,10 @@ mod tests {
     }
 
     #[test]
-    fn digits() {
-        assert_eq!((super::digits(Code::Ok), super::digits(Code::Unauthenticated)), (&b"0"[..], &b"16"[..]));
+    fn status_codes_round_trip_through_their_header_values() {
+        assert_eq!((digits(Code::Ok), digits(Code::Unauthenticated)), (&b"0"[..], &b"16"[..]));
         for (number, code) in ALL.into_iter().enumerate() {
-            assert_eq!((code as usize, code_of(super::digits(code))), (number, code));
+            assert_eq!((code as usize, code_of(digits(code))), (number, code));
         }
         assert_eq!(code_of(b"17"), Code::Unknown);
     }

@@ -1,118 +1,152 @@
-//! What a peer may ask of us without doing work, and the meters that notice. `docs/reference/limits.md` is the list for operators.
+//! Limits that protect the server from abusive HTTP/2 clients, and the counters that enforce them.
+//! `docs/reference/limits.md` lists the limits for operators.
 //!
-//! Every limit is far above what an honest etcd client does. Two habits of honest clients shape them: one Go
-//! connection sends a PING and a WINDOW_UPDATE per call, and a client may keep thousands of streams open. So there is
-//! no stream cap (memory is bounded by a ledger instead), and PINGs follow grpc-go's rule, which forgives all of them
-//! while answers flow.
+//! Every limit is far above what a well-behaved etcd client needs. Two normal behaviours shape the design: a
+//! Go client sends a PING and a WINDOW_UPDATE with every call, and a client may keep thousands of streams
+//! open. The number of streams is therefore not capped by default; the memory of each connection is accounted
+//! and limited instead. PINGs follow grpc-go's policy, which allows any number of them while the server is
+//! sending responses.
+//!
+//! Some limits grow with the number of *work frames*: HEADERS and DATA frames, in either direction, that
+//! carry requests or responses. An *idle frame* is a frame that costs the server time but advances no
+//! request.
 
 use super::error::{ConnectionError, Reason};
 use std::time::{Duration, Instant};
 
-/// Memory one connection may hold in streams, partial requests and answers waiting for windows.
+/// Maximum memory that one connection may hold in streams, partial requests and unsent responses.
 pub const MEMORY_BYTES_MAX: usize = 64 << 20;
-/// The same for a connection of another core of this process, which speaks for many clients.
+/// Memory limit of an internal connection. It is higher than [`MEMORY_BYTES_MAX`] because such a connection
+/// carries the calls of many clients.
 pub const OWN_MEMORY_BYTES_MAX: usize = 512 << 20;
-/// What a stream costs in that ledger before it holds anything: its state, and the buffers its slot may keep. It makes
-/// 32,768 the most streams of one connection.
+/// Memory charged for each open stream, covering its state and the buffers that its slot may retain. Together
+/// with [`MEMORY_BYTES_MAX`], this limits a connection to 32,768 streams.
 pub const STREAM_COST_BYTES: usize = 2 << 10;
-/// Decoded size of a header block, by HPACK's accounting; more resets the stream.
+/// Maximum decoded size of a header block, measured as in RFC 7541 §4.1. A larger block resets the stream.
 pub const HEADER_LIST_BYTES_MAX: usize = 64 << 10;
-/// Encoded size of a header block; more ends the connection.
+/// Maximum encoded size of a header block. A larger block closes the connection.
 pub const HEADER_BLOCK_BYTES_MAX: usize = 64 << 10;
-/// CONTINUATION frames of one header block.
+/// Maximum number of CONTINUATION frames in one header block.
 pub const CONTINUATION_COUNT_MAX: u32 = 16;
-/// Control replies (acks, resets) waiting in the output; then no more input is taken.
+/// Maximum number of unsent control replies (acknowledgements and resets). Above it, input processing pauses.
 pub const CONTROL_REPLY_COUNT_MAX: usize = 100;
-/// Output waiting for the socket; then no more input is taken.
+/// Amount of unsent output at which input processing pauses.
 pub const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
-/// Preface and first SETTINGS must have arrived by then.
+/// Time allowed for the client's preface and first SETTINGS frame, measured from the accept.
 pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
-/// A header block must be complete this long after its first frame.
+/// Time allowed to complete a header block, measured from its first frame.
 pub const HEADER_TIME_MAX: Duration = Duration::from_secs(10);
-/// Output must make progress at least this often. A watcher may be stopped for a minute, and go on.
+/// Maximum time that pending output may make no progress. It is long enough for a watch client to be
+/// suspended for a minute and then continue.
 pub const WRITE_STALL_TIME_MAX: Duration = Duration::from_secs(120);
-/// That time begins when output is seen to wait, so somebody looks this soon.
+/// Delay after which new output is checked for a stall. The [`WRITE_STALL_TIME_MAX`] timer starts only when
+/// pending output is first observed.
 pub const WRITE_LOOK_TIME: Duration = Duration::from_secs(1);
 
-/// The message of a call that takes one must be complete this long after its fields, one of a stream this long after its
-/// first byte. The longest allowed one takes a tenth of that over a line of 1 MB/s.
+/// Time allowed to receive one gRPC message.
+///
+/// It is measured from the headers for a call with a single request, and from the first byte of each message
+/// for a streaming call. At 1 MB/s, the largest message allowed by default takes less than a tenth of this
+/// time.
 pub const MESSAGE_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// The span the following counts are of.
+/// Length of the interval to which the frame count limits apply. The counters restart after each interval.
 pub const METER_SPAN: Duration = Duration::from_secs(10);
-/// Age below which a stream that the peer resets counts as reset in haste: it comes with the request, or right behind it. Clients
-/// that end thousands of watches at once reset older ones, and so do those whose deadlines pass while there is no leader.
+/// A stream that the client resets at less than this age counts as a rapid reset.
+///
+/// Such a reset arrives together with the request or immediately after it. Legitimate mass cancellations
+/// affect older streams, for example when a client closes thousands of watches, or when deadlines expire
+/// while the cluster has no leader.
 pub const RESET_AGE_MAX: Duration = Duration::from_millis(10);
-/// Streams reset in haste by the peer, or by us for its errors, beyond [`RESET_COUNT_FREE`] and one for each finished stream.
+/// Maximum number of resets per interval, in addition to [`RESET_COUNT_FREE`] and one for each completed
+/// response. Rapid resets by the client count, and so do resets that the server sends because of the client's
+/// errors.
 pub const RESET_COUNT_MAX: u32 = 200;
-/// Resets that need no finished stream to excuse them.
+/// Base allowance of resets per interval, which does not depend on completed responses.
 pub const RESET_COUNT_FREE: u32 = 100;
-/// Streams refused because there are too many, or the ledger is full. A client in good faith backs off after the first
-/// few; those that crossed our SETTINGS on the way are forgiven.
+/// Maximum number of streams per interval that are refused because of the stream limit or the memory limit.
+///
+/// A well-behaved client backs off after the first few. The limit is high to allow for streams that the
+/// client opened before it received the server's SETTINGS.
 pub const REFUSED_COUNT_MAX: u32 = 10_000;
-/// SETTINGS frames.
+/// Maximum number of SETTINGS frames per interval.
 pub const SETTINGS_COUNT_MAX: u32 = 100;
-/// Frames that ask for nothing (empty DATA, PRIORITY, acks of nothing, unknown types) beyond [`IDLE_COUNT_PER_WORK`] per useful frame.
+/// Maximum number of idle frames per interval, in addition to [`IDLE_COUNT_PER_WORK`] for each work frame.
+/// Empty DATA frames, PRIORITY frames, PING acknowledgements and frames of unknown type are idle frames.
 pub const IDLE_COUNT_MAX: u32 = 1_000;
-/// WINDOW_UPDATE frames, likewise.
+/// Maximum number of WINDOW_UPDATE frames per interval, in addition to [`IDLE_COUNT_PER_WORK`] for each work
+/// frame.
 pub const WINDOW_UPDATE_COUNT_MAX: u32 = 10_000;
-/// What one useful frame (HEADERS, DATA, in either direction) excuses.
+/// Number of additional idle frames, and of additional WINDOW_UPDATE frames, allowed for each work frame.
 pub const IDLE_COUNT_PER_WORK: u32 = 8;
-/// WINDOW_UPDATE frames that the work of earlier spans excuses. They are sent when DATA is read, however late that is: two for
-/// each of the shortest frames that the buffers of two sockets hold.
+/// Maximum unused WINDOW_UPDATE allowance that carries over from earlier intervals.
+///
+/// A client sends WINDOW_UPDATE when it reads DATA, which may be long after the DATA was sent. The value
+/// allows two updates for each minimum-size frame that fits in the socket buffers of both ends.
 pub const WINDOW_UPDATE_OWED_MAX: u32 = 1 << 20;
 
-/// PINGs too early before the connection is closed: the third strike does.
+/// Number of too-frequent PINGs that are tolerated. The next one closes the connection.
 pub const PING_STRIKE_COUNT_MAX: u32 = 2;
-/// Shortest honest distance of PINGs while no stream is open.
+/// Minimum interval between PINGs while no stream is open.
 pub const PING_IDLE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// A limit that was met, by the text in GOAWAY or by this name, and what an operator can do about it.
+/// Returns advice for the operator about a limit that a client exceeded.
+///
+/// `limit` is the debug data of the GOAWAY frame or one of the limit names in this module. Any other text is
+/// treated as a protocol error.
 pub fn cure(limit: &str) -> &'static str {
     match limit {
         "too_many_resets" => {
-            "the client cancels calls as soon as it sends them; look for a retry loop or an attack"
+            "the client cancels calls immediately after sending them; check for a retry loop or an attack"
         }
         "too_many_pings" => "raise the client's keep-alive interval, or lower --grpc-keepalive-min-time",
         "too_many_settings"
         | "too_many_idle_frames"
         | "too_many_window_updates"
-        | "too_many_continuations" => "no known client does this; look for a broken proxy or an attack",
+        | "too_many_continuations" => {
+            "no known client sends these frames at this rate; check for a faulty proxy or an attack"
+        }
         "header block too large" | HEADERS_TOO_LARGE => {
-            "the client sends more metadata than any etcd client needs"
+            "the client's request headers are too large; reduce the metadata that it sends"
         }
         "too_many_refused_streams" | TOO_MANY_STREAMS => {
-            "open fewer streams, or more connections; see --max-concurrent-streams"
+            "open fewer streams per connection, or use more connections; see --max-concurrent-streams"
         }
         MEMORY_FULL => {
-            "the client does not read its answers, or sends many messages in part; it must read, or use more connections"
+            "the client is not reading its responses or has many incomplete requests; it must read faster \
+             or use more connections"
         }
-        MEMORY_FULL_ALL => "clients do not read their answers; this one held the most",
+        MEMORY_FULL_ALL => "clients are not reading their responses; this connection held the most memory",
         "handshake timeout" | "header timeout" | MESSAGE_LATE => {
-            "the client or the network is too slow, or hung"
+            "the client did not finish sending in time; check for a hung client or a slow network"
         }
-        "write stalled" => "the client does not read its answers",
-        "keepalive timeout" => "the client or the network is gone",
-        _ => "the client does not follow HTTP/2, or is none",
+        "write stalled" => "the client is not reading its responses; check whether it is hung or overloaded",
+        "keepalive timeout" => {
+            "the client did not respond to a keep-alive ping; check its host and the network"
+        }
+        _ => "the client violated the HTTP/2 protocol; check that it is a gRPC or HTTP/2 client",
     }
 }
 
-/// Name of [`HEADER_LIST_BYTES_MAX`] where a stream was reset for it.
+/// Limit name reported when a stream is reset for exceeding [`HEADER_LIST_BYTES_MAX`].
 pub const HEADERS_TOO_LARGE: &str = "header list too large";
-/// Name of `--max-concurrent-streams` where a stream was refused for it.
+/// Limit name reported when a stream is refused because of `--max-concurrent-streams`.
 pub const TOO_MANY_STREAMS: &str = "too many streams";
-/// Name of [`MEMORY_BYTES_MAX`] where something was refused for it.
+/// Limit name reported when a stream or message is rejected because of [`MEMORY_BYTES_MAX`].
 pub const MEMORY_FULL: &str = "connection holds too much memory";
-/// Debug data of the GOAWAY of the connection that holds the most when all together hold too much.
+/// GOAWAY debug data for the connection that holds the most memory, which is closed when all connections
+/// together exceed their limit.
 pub const MEMORY_FULL_ALL: &str = "connections hold too much memory";
-/// Name of [`MESSAGE_TIME_MAX`] where a call was ended for it.
+/// Limit name reported when a call fails because of [`MESSAGE_TIME_MAX`].
 pub const MESSAGE_LATE: &str = "message timeout";
 
-/// Counts of the current span; they restart with the next.
+/// Counts the frames of one connection in the current [`COUNTER_INTERVAL`] and checks them against the
+/// limits.
 #[derive(Debug)]
 pub(super) struct Meter {
-    /// Nothing is too much: the peer is another core of this process, and counts for itself.
+    /// Disables the limits. The peer is a frontend thread of this process, which already enforces them on its
+    /// own clients.
     is_own: bool,
     span_end: Instant,
     resets: u32,
@@ -121,7 +155,7 @@ pub(super) struct Meter {
     settings: u32,
     idle: u32,
     window_updates: u32,
-    /// Those that earlier spans would have excused, and that have not come.
+    /// WINDOW_UPDATE allowance that earlier intervals earned but did not use.
     window_updates_owed: u32,
     work: u32,
 }
@@ -143,7 +177,7 @@ impl Meter {
         }
     }
 
-    /// Starts a new span if the last is over. Must be called with the current time before the others.
+    /// Starts a new interval if the current one has ended. Call this before the `on_*` methods.
     pub(super) fn advance(&mut self, now: Instant) {
         if now >= self.span_end {
             let owed = self.excused(self.window_updates_owed).saturating_sub(self.window_updates);
@@ -193,12 +227,13 @@ impl Meter {
         if self.is_own { Ok(()) } else { within(count, max, text) }
     }
 
+    /// Returns `base` plus the allowance earned by the work frames of this interval.
     fn excused(&self, base: u32) -> u32 {
         self.work.saturating_mul(IDLE_COUNT_PER_WORK).saturating_add(base)
     }
 }
 
-/// grpc-go's rule for PINGs (its http2_server.go, `handlePing`).
+/// grpc-go's keep-alive enforcement policy (`handlePing` in its `http2_server.go`).
 #[derive(Debug)]
 pub(super) struct PingRule {
     interval_min: Duration,
@@ -211,7 +246,10 @@ impl PingRule {
         PingRule { interval_min, last: None, strikes: 0 }
     }
 
-    /// Judges a PING. `answered`: HEADERS or DATA were sent since the one before, which forgives everything.
+    /// Records a PING, and fails if the client has sent too many PINGs too quickly.
+    ///
+    /// `sent_response` is true if the server has sent HEADERS or DATA since the previous PING, which clears
+    /// the strikes. `streams` is the number of open streams.
     pub(super) fn on_ping(
         &mut self,
         now: Instant,
@@ -240,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resets_are_excused_by_finished_streams() {
+    fn each_completed_response_allows_one_more_reset() {
         let mut meter = Meter::new(Instant::now(), false);
         meter.on_finished(1000);
         for _ in 0..1000 + RESET_COUNT_FREE + RESET_COUNT_MAX {
@@ -250,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_span_starts_from_zero() {
+    fn counters_restart_in_each_interval() {
         let start = Instant::now();
         let mut meter = Meter::new(start, false);
         for round in 0..3 {
@@ -263,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_reads_late_may_still_answer_each_frame_with_a_window_update() {
+    fn unused_window_update_allowance_carries_over_to_later_intervals() {
         let start = Instant::now();
         let mut meter = Meter::new(start, false);
         meter.on_work(50_000);
@@ -271,14 +309,18 @@ mod tests {
         let taken = |meter: &mut Meter| (0..).take_while(|_| meter.on_window_update().is_ok()).count() as u32;
         assert_eq!(taken(&mut meter), WINDOW_UPDATE_COUNT_MAX + 50_000 * IDLE_COUNT_PER_WORK);
         meter.advance(start + METER_SPAN * 7);
-        assert_eq!(taken(&mut meter), WINDOW_UPDATE_COUNT_MAX, "only once");
+        assert_eq!(
+            taken(&mut meter),
+            WINDOW_UPDATE_COUNT_MAX,
+            "the carried-over allowance must be usable only once"
+        );
     }
 
     #[test]
-    fn pings_by_grpc_go() {
+    fn ping_policy_matches_grpc_go() {
         let start = Instant::now();
         let second = Duration::from_secs(1);
-        // (seconds of each PING, answered in between, open streams) -> the PING that is too many.
+        // `gaps` holds the seconds before each PING. `expected` is the index of the first rejected PING.
         let check = |gaps: &[u64], answered: bool, streams: usize, expected: Option<usize>| {
             let mut rule = PingRule::new(Duration::from_secs(5));
             let mut now = start;

@@ -1,4 +1,4 @@
-//! What can go wrong on an HTTP/2 connection, and whom it concerns (RFC 9113 §5.4 and §7).
+//! HTTP/2 error codes, connection errors and stream errors (RFC 9113 §5.4 and §7).
 
 /// An HTTP/2 error code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,40 +21,31 @@ pub enum Reason {
     Http11Required = 0xd,
 }
 
-/// The connection is over. The GOAWAY that says so, if one is due, is already in the output: the driver sends what is
-/// there and closes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// An error that ends the connection.
+///
+/// When a server connection returns this error, the GOAWAY frame is already in its output. The caller sends
+/// the remaining output and closes the socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason:?}: {text}")]
 pub struct ConnectionError {
-    /// Code of the GOAWAY.
+    /// The error code of the GOAWAY frame.
     pub reason: Reason,
-    /// Its debug data: why, in a few words.
+    /// A short description, sent as the debug data of the GOAWAY frame.
     pub text: &'static str,
 }
 
-impl std::fmt::Display for ConnectionError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:?}: {}", self.reason, self.text)
-    }
-}
-
-impl std::error::Error for ConnectionError {}
-
-/// How far the damage of one frame goes.
-#[derive(Debug)]
+/// An error caused by one received frame.
+#[derive(Debug, thiserror::Error)]
 pub(super) enum Fault {
-    /// The whole connection.
-    Connection(ConnectionError),
-    /// One stream, which is reset with this code.
+    /// The connection must be closed.
+    #[error(transparent)]
+    Connection(#[from] ConnectionError),
+    /// The stream with this ID must be reset with this code. The connection stays open.
+    #[error("stream {0}: {1:?}")]
     Stream(u32, Reason),
 }
 
-impl From<ConnectionError> for Fault {
-    fn from(error: ConnectionError) -> Fault {
-        Fault::Connection(error)
-    }
-}
-
-/// A connection error of the peer's making.
+/// Returns a connection error for a protocol violation by the peer.
 pub(super) fn refuse<T>(reason: Reason, text: &'static str) -> Result<T, Fault> {
     Err(Fault::Connection(ConnectionError { reason, text }))
 }

@@ -1,35 +1,38 @@
 //! Flow-control windows (RFC 9113 §5.2 and §6.9).
 //!
-//! Sending, a window may be negative: the peer can lower SETTINGS_INITIAL_WINDOW_SIZE under bytes already sent.
-//! Receiving, we never hold a window back to save memory, because what a request occupies is bounded by the message
-//! limit and the connection's ledger; windows only tell the peer how far ahead it may run. So credit is returned as
-//! bytes are taken, half a window at a time, and the window doubles with each return until it is no longer what
-//! limits an upload.
+//! A send window can become negative, because the peer may lower SETTINGS_INITIAL_WINDOW_SIZE after data has
+//! been sent.
+//!
+//! Receive windows are not used to limit memory: the message size limit and the connection's memory limit do
+//! that. Credit is therefore returned as soon as half of a window has been consumed. The window also doubles
+//! each time, up to a maximum, so that it soon stops limiting the speed of an upload.
 
 use super::settings::WINDOW_MAX;
 
-/// What we may still send.
+/// The number of bytes that the peer currently allows this side to send.
 #[derive(Clone, Copy, Debug)]
 pub struct SendWindow(i64);
 
 impl SendWindow {
-    /// A window of `size` bytes.
+    /// Creates a window of `size` bytes.
     pub fn new(size: u32) -> SendWindow {
         SendWindow(i64::from(size))
     }
 
-    /// Bytes that may go out now.
+    /// Returns the number of bytes that may be sent now, which is 0 if the window is negative.
     pub fn room(self) -> usize {
         self.0.max(0) as usize
     }
 
-    /// Accounts for bytes sent, never more than [`Self::room`].
+    /// Records that `bytes` bytes were sent. `bytes` must not exceed [`Self::available`].
     pub fn take(&mut self, bytes: usize) {
         debug_assert!(bytes <= self.room(), "{bytes} sent into a window of {}", self.0);
         self.0 -= bytes as i64;
     }
 
-    /// Adds a WINDOW_UPDATE, or the difference of two initial sizes; false when the window would pass 2^31-1.
+    /// Applies a WINDOW_UPDATE increment or a (possibly negative) change of the initial window size.
+    ///
+    /// Returns `false` if the window now exceeds 2^31-1 bytes, which is a flow-control error.
     #[must_use]
     pub fn widen(&mut self, bytes: i64) -> bool {
         self.0 += bytes;
@@ -37,23 +40,24 @@ impl SendWindow {
     }
 }
 
-/// What the peer may still send.
+/// The number of bytes that this side currently allows the peer to send.
 #[derive(Clone, Copy, Debug)]
 pub struct RecvWindow {
     available: u32,
-    /// Taken and not yet returned; `available + owed == size` but for [`Self::ensure`].
+    /// Bytes received since credit was last returned. `available + consumed == size`, unless [`Self::ensure`]
+    /// has granted extra credit.
     owed: u32,
     size: u32,
     size_max: u32,
 }
 
 impl RecvWindow {
-    /// A window of `size` that may grow to `size_max`.
+    /// Creates a window of `size` bytes that may grow to `size_max` bytes. `size` must not exceed `size_max`.
     pub fn new(size: u32, size_max: u32) -> RecvWindow {
         RecvWindow { available: size, owed: 0, size, size_max }
     }
 
-    /// Accounts for bytes received; false when the peer overran the window.
+    /// Records that `bytes` bytes were received. Returns `false` if the peer exceeded the window.
     #[must_use]
     pub fn take(&mut self, bytes: usize) -> bool {
         let Some(left) = (self.available as usize).checked_sub(bytes) else { return false };
@@ -62,7 +66,8 @@ impl RecvWindow {
         true
     }
 
-    /// The increment to send now, if one is due.
+    /// Returns the WINDOW_UPDATE increment to send, if at least half of the window has been consumed. The
+    /// increment includes the growth of the window.
     pub fn refill(&mut self) -> Option<u32> {
         if self.owed < self.size / 2 {
             return None;
@@ -75,7 +80,10 @@ impl RecvWindow {
         Some(increment)
     }
 
-    /// Makes room for `bytes` to come, known from a message's length; the increment to send, if any.
+    /// Opens the window to at least `bytes` (capped at about 1 GiB), for a message whose length is already
+    /// known.
+    ///
+    /// Returns the WINDOW_UPDATE increment to send, or `None` if the window is already large enough.
     pub fn ensure(&mut self, bytes: usize) -> Option<u32> {
         let bytes = bytes.min(WINDOW_MAX as usize / 2) as u32;
         let increment = bytes.checked_sub(self.available).filter(|missing| *missing > 0)?;
@@ -85,9 +93,9 @@ impl RecvWindow {
     }
 }
 
-/// How far the connection's window grows.
+/// Size in bytes to which the receive window of a connection may grow.
 pub const CONNECTION_WINDOW_MAX: u32 = 16 << 20;
-/// How far a stream's window grows.
+/// Size in bytes to which the receive window of a stream may grow.
 pub const STREAM_WINDOW_MAX: u32 = 4 << 20;
 
 #[cfg(test)]
@@ -96,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn send_window_goes_negative_and_back() {
+    fn send_window_can_go_negative_and_recover() {
         let mut window = SendWindow::new(100);
         window.take(80);
         assert!(window.widen(-100));
@@ -107,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn receive_window_is_returned_by_halves_and_grows() {
+    fn receive_window_refills_at_half_and_grows() {
         let mut window = RecvWindow::new(WINDOW_DEFAULT, 200_000);
         assert!(window.take(30_000));
         assert_eq!(window.refill(), None);
@@ -120,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_length_opens_the_window_once() {
+    fn known_message_length_opens_the_window_in_one_update() {
         let mut window = RecvWindow::new(WINDOW_DEFAULT, STREAM_WINDOW_MAX);
         assert_eq!(window.ensure(1000), None);
         assert_eq!(window.ensure(1_000_000), Some(1_000_000 - 65_535));

@@ -1,16 +1,17 @@
-//! Frames as bytes (RFC 9113 §4 and §6): cutting them out of the input and laying them out in the output.
+//! Parsing and serialization of HTTP/2 frames (RFC 9113 §4 and §6).
 //!
-//! Payloads are borrowed; what they mean is decided in [`super::connection`].
+//! Parsed frames borrow their payload from the input. [`super::connection`] interprets them.
 
 use super::error::{ConnectionError, Reason};
 
-/// Bytes of a frame head.
+/// Length of a frame header, in bytes.
 pub const HEAD_LEN: usize = 9;
-/// Largest payload we send, and accept at once: the value of our SETTINGS_MAX_FRAME_SIZE, but on the web's ports.
+/// Largest frame payload that Kontiki sends or buffers, in bytes. gRPC-only connections advertise it as
+/// SETTINGS_MAX_FRAME_SIZE.
 pub const PAYLOAD_LEN_MAX: usize = 16_384;
-/// The value of SETTINGS_MAX_FRAME_SIZE on the web's ports.
+/// SETTINGS_MAX_FRAME_SIZE of connections that also serve plain HTTP, as advertised by Go's `net/http`.
 pub const WEB_PAYLOAD_LEN_MAX: usize = 1 << 20;
-/// What a client sends before its first frame (§3.4).
+/// The connection preface that a client sends before its first frame (§3.4).
 pub const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Frame types (§6).
@@ -38,25 +39,28 @@ pub mod flag {
     pub const PRIORITY: u8 = 0x20;
 }
 
-/// One frame of the input.
+/// A received frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// Type, one of [`kind`] or unknown.
+    /// The frame type: a constant from [`kind`], or an unknown value.
     pub kind: u8,
-    /// Flags, of [`flag`].
+    /// A combination of the constants in [`flag`].
     pub flags: u8,
-    /// Stream identifier, 31 bits.
+    /// The 31-bit stream identifier.
     pub stream: u32,
-    /// Payload, at most [`PAYLOAD_LEN_MAX`] bytes.
+    /// The payload, at most [`PAYLOAD_LEN_MAX`] bytes.
     pub payload: &'a [u8],
-    /// Bytes that count for windows and were left out of the payload.
+    /// Bytes of padding that [`FrameReader`] removed from the payload. They still count for flow control.
     pub padding: usize,
 }
 
 impl<'a> Frame<'a> {
-    /// Takes one frame off the front of `input`; `None`, and `input` untouched, while it is incomplete.
+    /// Consumes one frame from the front of `input`. Returns `None` and consumes nothing if the frame is
+    /// incomplete.
     ///
-    /// Errors when the head announces more than [`PAYLOAD_LEN_MAX`] bytes, without waiting for them.
+    /// # Errors
+    ///
+    /// Returns a FRAME_SIZE_ERROR as soon as the header announces more than [`PAYLOAD_LEN_MAX`] bytes.
     pub fn take(input: &mut &'a [u8]) -> Result<Option<Frame<'a>>, ConnectionError> {
         let Some((head, rest)) = input.split_first_chunk::<HEAD_LEN>() else { return Ok(None) };
         let len = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
@@ -69,12 +73,12 @@ impl<'a> Frame<'a> {
         Ok(Some(Frame { kind: head[3], flags: head[4], stream, payload, padding: 0 }))
     }
 
-    /// Whether all bits of `flag` are set.
+    /// Returns whether all bits of `flag` are set.
     pub fn has(&self, flag: u8) -> bool {
         self.flags & flag == flag
     }
 
-    /// The payload without its padding (§6.1); `None` when the padding is longer than the frame.
+    /// Returns the payload without its padding (§6.1), or `None` if the padding is longer than the frame.
     pub fn unpadded(&self) -> Option<&'a [u8]> {
         if !self.has(flag::PADDED) {
             return Some(self.payload);
@@ -85,26 +89,32 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// Cuts frames out of the input of a connection that allows bodies in longer frames ([`WEB_PAYLOAD_LEN_MAX`]).
+/// Reads frames on a connection that allows DATA frames of up to [`NET_HTTP_PAYLOAD_LEN_MAX`] bytes.
 ///
-/// Of a DATA frame longer than [`PAYLOAD_LEN_MAX`] each part is a frame of its own, as it comes: nobody holds all of it.
-/// All other frames must be short; no client has so much to say in one.
+/// A DATA frame longer than [`PAYLOAD_LEN_MAX`] is returned as several shorter frames while it arrives, so it
+/// is never buffered in full. Frames of other types are still limited to [`PAYLOAD_LEN_MAX`], which is enough
+/// for any client.
 #[derive(Debug, Default)]
 pub struct Cutter(Option<Rest>);
 
-/// What is yet to come of a long frame.
+/// The unread remainder of a long DATA frame.
 #[derive(Clone, Copy, Debug)]
 struct Rest {
     stream: u32,
     end_stream: bool,
     body: usize,
     padding: usize,
-    /// What the padding counts for, with its length in front of the body.
+    /// Total padding for flow control, including the Pad Length byte.
     padding_counted: usize,
 }
 
 impl Cutter {
-    /// Like [`Frame::take`].
+    /// Consumes the next frame, or the next part of a long DATA frame. Returns `None` if more input is
+    /// needed.
+    ///
+    /// # Errors
+    ///
+    /// Returns a FRAME_SIZE_ERROR if a frame exceeds the limit for its type.
     pub fn take<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<Frame<'a>>, ConnectionError> {
         let rest = match &mut self.0 {
             Some(rest) => rest,
@@ -133,13 +143,13 @@ impl Cutter {
     }
 }
 
-/// What the input begins with.
+/// The result of checking whether the input starts with a long DATA frame.
 enum Begun {
-    /// A long DATA frame, whose head was taken.
+    /// The input started with a long DATA frame, whose header has been consumed.
     Long(Rest),
-    /// The same, and its head is not complete.
+    /// The frame header or the Pad Length byte has not arrived yet.
     Incomplete,
-    /// Something else.
+    /// The input starts with any other frame. Nothing was consumed.
     Other,
 }
 
@@ -154,7 +164,7 @@ impl Rest {
         let end_stream = head[4] & flag::END_STREAM != 0;
         let (mut body, mut padding, mut padding_counted) = (len, 0, 0);
         if head[4] & flag::PADDED != 0 {
-            // The head stays in the input until this byte is there.
+            // Leave the header in the input until the Pad Length byte has arrived.
             let Some((&padding_len, rest)) = after.split_first() else { return Begun::Incomplete };
             padding = usize::from(padding_len);
             (body, padding_counted) = (len - 1 - padding, 1 + padding);
@@ -165,36 +175,37 @@ impl Rest {
     }
 }
 
-/// Reads a 31-bit number off the first four bytes of `payload`, ignoring the reserved bit.
+/// Reads a big-endian 31-bit integer from the start of `payload`, ignoring the reserved bit. Returns `None`
+/// if `payload` is shorter than four bytes.
 pub fn number(payload: &[u8]) -> Option<u32> {
     payload.first_chunk::<4>().map(|bytes| u32::from_be_bytes(*bytes) & 0x7fff_ffff)
 }
 
-/// The head of a frame.
+/// Encodes a frame header. `len` is the payload length and must be less than 2^24.
 pub fn head(len: usize, kind: u8, flags: u8, stream: u32) -> [u8; HEAD_LEN] {
-    debug_assert!(len < 1 << 24, "payload of {len} bytes");
+    debug_assert!(len < 1 << 24, "frame payload of {len} bytes does not fit in the 24-bit length field");
     let [_, l0, l1, l2] = (len as u32).to_be_bytes();
     let [s0, s1, s2, s3] = stream.to_be_bytes();
     [l0, l1, l2, kind, flags, s0, s1, s2, s3]
 }
 
-/// Appends a frame with a short payload.
+/// Appends one frame to `out`. The payload is not split, so it must fit the peer's maximum frame size.
 pub fn put(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
     out.extend_from_slice(&head(payload.len(), kind, flags, stream));
     out.extend_from_slice(payload);
 }
 
-/// Appends RST_STREAM.
+/// Appends a RST_STREAM frame.
 pub fn put_reset(out: &mut Vec<u8>, stream: u32, reason: Reason) {
     put(out, kind::RST_STREAM, 0, stream, &(reason as u32).to_be_bytes());
 }
 
-/// Appends WINDOW_UPDATE; stream 0 is the connection.
+/// Appends a WINDOW_UPDATE frame. Stream 0 stands for the whole connection.
 pub fn put_window_update(out: &mut Vec<u8>, stream: u32, increment: u32) {
     put(out, kind::WINDOW_UPDATE, 0, stream, &increment.to_be_bytes());
 }
 
-/// Appends GOAWAY.
+/// Appends a GOAWAY frame.
 pub fn put_goaway(out: &mut Vec<u8>, last_stream: u32, reason: Reason, debug_data: &[u8]) {
     out.extend_from_slice(&head(8 + debug_data.len(), kind::GOAWAY, 0, 0));
     out.extend_from_slice(&last_stream.to_be_bytes());
@@ -207,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_is_taken_only_when_complete() {
+    fn frame_is_consumed_only_when_complete() {
         let mut bytes = Vec::new();
         put(&mut bytes, kind::PING, flag::ACK, 0, b"12345678");
         for len in 0..bytes.len() {
@@ -232,9 +243,9 @@ mod tests {
         assert_eq!(error.reason, Reason::FrameSizeError);
     }
 
-    /// Frames that are short, long, and long with padding, in pieces of every size.
+    /// Feeds a long frame, a long padded frame and a short frame, in chunks of various sizes.
     #[test]
-    fn a_long_body_comes_in_parts() {
+    fn long_data_frame_is_delivered_in_parts() {
         let body: Vec<u8> = (0..40_000u32).map(|n| n as u8).collect();
         let mut bytes = head(body.len(), kind::DATA, flag::END_STREAM, 5).to_vec();
         bytes.extend(&body);
@@ -260,7 +271,7 @@ mod tests {
                         }
                     }
                 }
-                assert!(rest.len() < HEAD_LEN + 8, "{} bytes held", rest.len());
+                assert!(rest.len() < HEAD_LEN + 8, "{} bytes were left in the input", rest.len());
                 input = rest.to_vec();
             }
             assert!(input.is_empty() && got == [&body[..], &body].concat());
@@ -272,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn padding() {
+    fn padding_is_stripped_and_validated() {
         let check = |payload: &[u8], expected: Option<&[u8]>| {
             let frame = Frame { kind: kind::DATA, flags: flag::PADDED, stream: 1, payload, padding: 0 };
             assert_eq!(frame.unpadded(), expected);

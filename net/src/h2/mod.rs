@@ -1,50 +1,40 @@
-//! HTTP/2 for one server connection (RFC 9113), sans-IO.
+//! The server side of one HTTP/2 connection (RFC 9113), as a sans-IO state machine.
 //!
-//! [`Connection`] takes the bytes the driver read and hands back events that borrow from them; what it has to say
-//! gathers in one output buffer. It knows frames, streams, windows and limits, and nothing of gRPC: that is
-//! [`crate::grpc`], its only user.
+//! [`Connection`] parses received bytes into events that borrow from those bytes, and collects outgoing
+//! frames in one output buffer. It handles frames, streams, flow control and resource limits. It knows
+//! nothing about gRPC, which [`crate::grpc`] implements on top of it.
 //!
-//! In scope: everything a server must do with requests of a gRPC client, graceful and immediate shutdown, keep-alive,
-//! and a bound on every resource a peer can claim ([`abuse`]). Out of scope: push, priorities (read and ignored), and
-//! upgrade from HTTP/1.1.
+//! The implementation covers what a server needs for gRPC clients, graceful and immediate shutdown, and
+//! keep-alive. Every resource that a peer can consume is bounded (see [`abuse`]). Server push and upgrade
+//! from HTTP/1.1 are not supported, and priorities are parsed but ignored.
 //!
-//! Order of calls, for each turn of the driver:
-//! 1. [`Connection::poll_event`] until it returns `None`; it takes whole frames off the front of the input and leaves
-//!    a last incomplete one where it is, so the read buffer needs room for [`INPUT_LEN_MIN`] bytes.
-//! 2. answers, at any time;
-//! 3. [`Connection::output`] to the socket, and [`Connection::consume_output`] for what the socket took;
-//! 4. [`Connection::handle_timeout`] when [`Connection::next_timeout`] has come.
+//! [`frame`] and [`settings`] define the wire format, [`stream`] tracks stream states, [`flow`] tracks
+//! flow-control windows, and [`connection`] combines them.
+//!
+//! # Usage
+//!
+//! In each iteration of its event loop, the caller does the following:
+//!
+//! 1. Call [`Connection::poll_event`] until it returns `None`. It consumes complete frames and leaves a
+//!    trailing incomplete frame in the input, so the read buffer must hold at least [`INPUT_LEN_MIN`] bytes.
+//! 2. Write responses. This is allowed at any time.
+//! 3. Send [`Connection::output`] to the socket, and pass the number of bytes written to
+//!    [`Connection::consume_output`].
+//! 4. Call [`Connection::handle_timeout`] if [`Connection::next_timeout`] has passed.
 
-// Whole connection or one stream, and the reason codes.
-pub mod error;
-
-// Every limit on what a peer may do, and the meters behind them.
 pub mod abuse;
-
-// Nine-byte heads and payloads: cut from the input, laid out in the output.
-pub mod frame;
-
-// The values both sides announce.
-pub mod settings;
-
-// Windows in both directions.
-pub mod flow;
-
-// Which fields a request may have, before gRPC looks at them.
-mod request;
-
-// Stream states and the slab they live in.
-pub mod stream;
-
-// Output buffer, queues and fairness.
-mod send;
-
-// All of the above as one state machine; `connection/receive.rs` holds what each frame does.
 pub mod connection;
+pub mod error;
+pub mod flow;
+pub mod frame;
+mod request;
+mod send;
+pub mod settings;
+pub mod stream;
 
 pub use connection::{Config, Connection, Event};
 pub use error::{ConnectionError, Reason};
 pub use stream::StreamKey;
 
-/// Length of the largest frame we accept, hence the least a read buffer must hold.
+/// Minimum size of the read buffer, in bytes. It equals the largest frame that must be buffered in full.
 pub const INPUT_LEN_MIN: usize = frame::HEAD_LEN + frame::PAYLOAD_LEN_MAX;

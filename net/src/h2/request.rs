@@ -1,10 +1,12 @@
-//! What HTTP/2 itself asks of a request's fields (RFC 9113 §8.1 to §8.3); gRPC's rules come on top elsewhere.
+//! Validates request headers and trailers against RFC 9113 §8.1 to §8.3. The additional rules of gRPC are in
+//! [`crate::grpc::metadata`].
 
 use crate::hpack::{FieldList, FieldName};
 
-/// Checks the fields that open a stream; the promised body length if there is one.
+/// Validates the headers that open a stream, and returns the `content-length` if there is one.
 ///
-/// `None` means malformed: the stream is reset with PROTOCOL_ERROR, without an answer.
+/// The outer `None` means that the request is malformed. The stream is then reset with PROTOCOL_ERROR and
+/// gets no response.
 pub(super) fn check_head(fields: &FieldList) -> Option<Option<u64>> {
     let mut seen = 0u8;
     let mut regular_seen = false;
@@ -37,7 +39,7 @@ pub(super) fn check_head(fields: &FieldList) -> Option<Option<u64>> {
     (seen & REQUIRED == REQUIRED).then_some(content_length)
 }
 
-/// Checks the fields that end a stream: no pseudo fields (§8.1). `None` means malformed.
+/// Validates trailers, which must not contain pseudo-headers (§8.1). Returns `None` if they are malformed.
 pub(super) fn check_trailers(fields: &FieldList) -> Option<()> {
     fields.iter().try_for_each(|(name, value)| match name {
         FieldName::Method | FieldName::Scheme | FieldName::Path | FieldName::Authority => None,
@@ -63,6 +65,7 @@ fn parse_length(value: &[u8]) -> Option<u64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
+// Bits that record which pseudo-headers a request has.
 const METHOD: u8 = 1;
 const SCHEME: u8 = 2;
 const PATH: u8 = 4;
@@ -88,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn heads() {
+    fn malformed_request_headers_are_rejected() {
         let good = [(":method", "POST"), (":scheme", "http"), (":path", "/a/b")];
         let check = |more: &[(&str, &str)], expected: Option<Option<u64>>| {
             let lines: Vec<(&str, &str)> = good.iter().chain(more).copied().collect();
@@ -110,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn trailers() {
+    fn trailers_reject_pseudo_headers_and_connection_headers() {
         assert_eq!(check_trailers(&fields(&[("x", "y")])), Some(()));
         assert_eq!(check_trailers(&fields(&[(":method", "POST")])), None);
         assert_eq!(check_trailers(&fields(&[("connection", "close")])), None);

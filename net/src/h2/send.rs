@@ -1,8 +1,11 @@
-//! The way out: one contiguous output buffer, and the bodies that wait for windows.
+//! The send side of a connection: one contiguous output buffer, and per-stream queues for data that is
+//! blocked by flow control.
 //!
-//! What windows allow goes straight into the output; the rest waits in its stream's queue and follows frame by frame,
-//! round robin. A caller with much to say does not queue it at all: it asks to be asked ([`Sender::poll_offer`]) and
-//! writes about as much as the windows and the output have room for.
+//! Data that the windows allow is written directly to the output. The remainder is queued on its stream and
+//! sent later, one frame per stream in round-robin order.
+//!
+//! A caller with a large response avoids queueing altogether. It registers with [`Sender::want_writable`],
+//! and [`Sender::poll_writable`] later tells it how many bytes the windows and the output can take.
 
 use super::flow::SendWindow;
 use super::frame::{self, HEAD_LEN, PAYLOAD_LEN_MAX, flag, kind};
@@ -11,10 +14,10 @@ use super::stream::{StreamKey, Streams};
 use crate::hpack::{Encoder, encode::Field};
 use std::collections::VecDeque;
 
-/// Bytes on their way to the socket.
+/// Serialized frames that are waiting to be written to the socket.
 #[derive(Debug, Default)]
 pub(super) struct Output {
-    /// Written by us, taken by the driver up to `sent`.
+    /// The frames. The first `sent` bytes have already been written.
     pub(super) buf: Vec<u8>,
     sent: usize,
 }
@@ -29,7 +32,11 @@ impl Output {
     }
 
     pub(super) fn consume(&mut self, bytes: usize) {
-        assert!(bytes <= self.len(), "{bytes} of {} bytes consumed", self.len());
+        assert!(
+            bytes <= self.len(),
+            "cannot consume {bytes} bytes: only {} bytes of output are pending",
+            self.len()
+        );
         self.sent += bytes;
         if self.sent == self.buf.len() {
             self.buf.clear();
@@ -42,25 +49,25 @@ impl Output {
     }
 }
 
-/// Writes frames of bodies and fields.
+/// Writes HEADERS and DATA frames, subject to flow control.
 #[derive(Debug)]
 pub(super) struct Sender {
     pub(super) out: Output,
     pub(super) encoder: Encoder,
     pub(super) peer: PeerSettings,
-    /// The connection's window.
+    /// The connection-level send window.
     pub(super) window: SendWindow,
-    /// Streams with queued bytes and a window, in turn.
+    /// Round-robin queue of streams that have queued data and an open stream window.
     ready: VecDeque<StreamKey>,
-    /// Streams whose owner has more to write, in turn.
+    /// Round-robin queue of streams to be reported by [`Self::poll_writable`].
     offers: VecDeque<StreamKey>,
-    /// Bytes in all queues.
+    /// Total bytes queued on all streams.
     pub(super) queued_bytes: usize,
-    /// HEADERS or DATA went out since this was last cleared.
+    /// Whether HEADERS or DATA were sent since the PING handler last cleared this flag.
     pub(super) answered: bool,
-    /// Streams whose answer is complete since this was last cleared.
+    /// Responses completed but not yet added to the abuse counters.
     pub(super) finished: u32,
-    /// HEADERS and DATA frames sent since this was last cleared.
+    /// Frames of responses sent but not yet added to the abuse counters.
     pub(super) frames: u32,
 }
 
@@ -80,7 +87,7 @@ impl Sender {
         }
     }
 
-    /// Writes a header block.
+    /// Writes a header block as a HEADERS frame, followed by CONTINUATION frames if necessary.
     pub(super) fn headers(&mut self, id: u32, fields: &[Field<'_>], end_stream: bool) {
         let start = self.out.buf.len();
         self.out.buf.extend_from_slice(&[0; HEAD_LEN]);
@@ -102,9 +109,16 @@ impl Sender {
         }
     }
 
-    /// Sends or queues the bytes `fill` appends.
+    /// Sends the bytes that `fill` appends, and queues the part that cannot be sent yet.
+    ///
+    /// `fill` writes directly into the output behind a placeholder frame header, so the common case needs no
+    /// copy.
     pub(super) fn data(&mut self, streams: &mut Streams, key: StreamKey, fill: impl FnOnce(&mut Vec<u8>)) {
-        debug_assert!(streams.at(key).trailers.is_none(), "data behind the trailers of stream {}", key.id);
+        debug_assert!(
+            streams.at(key).trailers.is_none(),
+            "data was sent after the trailers of stream {}",
+            key.id
+        );
         let start = self.out.buf.len();
         let room = self.room(streams, key);
         self.out.buf.extend_from_slice(&[0; HEAD_LEN]);
@@ -129,7 +143,7 @@ impl Sender {
         self.frame_data(start, now, key.id);
     }
 
-    /// Bytes that would go straight into the output.
+    /// Returns how many bytes the stream can send without queueing.
     pub(super) fn room(&self, streams: &mut Streams, key: StreamKey) -> usize {
         match streams.live(key) {
             Some(stream) if stream.queued() == 0 && self.out.len() < OUTPUT_HIGH_BYTES => {
@@ -139,7 +153,8 @@ impl Sender {
         }
     }
 
-    /// Ends our side with `trailers`, if there are any, behind whatever is queued.
+    /// Ends the response after any queued data. With empty `trailers`, an empty DATA frame carries
+    /// END_STREAM.
     pub(super) fn finish(&mut self, streams: &mut Streams, key: StreamKey, trailers: &[Field<'_>]) {
         let stream = streams.at(key);
         debug_assert!(stream.trailers.is_none(), "stream {} finished twice", key.id);
@@ -156,12 +171,12 @@ impl Sender {
         streams.end_local(key);
     }
 
-    /// Gives up what a stream has queued, before it is closed early.
+    /// Removes a stream's queued bytes from the total. Call this before closing a stream early.
     pub(super) fn discard(&mut self, streams: &mut Streams, key: StreamKey) {
         self.queued_bytes -= streams.at(key).queued();
     }
 
-    /// Sends queued bytes while windows and output have room.
+    /// Moves queued data to the output until the windows close or the output reaches [`OUTPUT_HIGH_BYTES`].
     pub(super) fn pump(&mut self, streams: &mut Streams) {
         while self.out.len() < OUTPUT_HIGH_BYTES && self.window.room() > 0 {
             let Some(key) = self.ready.pop_front() else { return };
@@ -180,7 +195,8 @@ impl Sender {
                 self.answered = true;
                 self.frames = self.frames.saturating_add(1);
             }
-            // What is left moves, so it is at most as long as what goes.
+            // Compact the queue only when at least half of it has been sent, so that the cost of moving the
+            // remainder is amortized.
             if stream.queue_sent >= OUTPUT_HIGH_BYTES.max(stream.queued()) {
                 stream.queue.drain(..stream.queue_sent);
                 stream.queue_sent = 0;
@@ -193,7 +209,7 @@ impl Sender {
         }
     }
 
-    /// A stream's queue is empty again.
+    /// Handles a stream whose queue has become empty: sends its deferred trailers, or marks it as writable.
     fn drained(&mut self, streams: &mut Streams, key: StreamKey) {
         let stream = streams.at(key);
         stream.queue.clear();
@@ -208,7 +224,7 @@ impl Sender {
         }
     }
 
-    /// Puts a stream in line if it has bytes to send and a window for them.
+    /// Adds the stream to `ready` if it has queued data and an open window.
     pub(super) fn schedule(&mut self, streams: &mut Streams, key: StreamKey) {
         let stream = streams.at(key);
         if stream.queued() > 0 && stream.send_window.room() > 0 && !stream.scheduled {
@@ -217,13 +233,13 @@ impl Sender {
         }
     }
 
-    /// The owner of `key` has more to write and wants to be asked.
+    /// Registers the stream to be reported by [`Self::poll_writable`].
     pub(super) fn want(&mut self, streams: &mut Streams, key: StreamKey) {
         streams.at(key).wants = true;
         self.offer(streams, key);
     }
 
-    /// A window opened: puts the stream back into the lines it belongs to.
+    /// Reschedules a stream after its send window has changed.
     pub(super) fn on_window(&mut self, streams: &mut Streams, key: StreamKey) {
         self.schedule(streams, key);
         self.offer(streams, key);
@@ -237,7 +253,8 @@ impl Sender {
         }
     }
 
-    /// The next stream to write to and how much it should write; it is not asked again before it wants again.
+    /// Returns the next writable stream and the number of bytes that it should write. A stream is reported
+    /// once for each call to [`Self::want_writable`].
     pub(super) fn poll_offer(&mut self, streams: &mut Streams) -> Option<(StreamKey, usize)> {
         loop {
             let room = self.window.room().min(OUTPUT_HIGH_BYTES.saturating_sub(self.out.len()));
@@ -255,7 +272,7 @@ impl Sender {
         }
     }
 
-    /// Turns the `len` bytes behind the blank head at `start` into DATA frames.
+    /// Turns the `len` bytes after the placeholder header at `start` into one or more DATA frames.
     fn frame_data(&mut self, start: usize, len: usize, id: u32) {
         if len <= PAYLOAD_LEN_MAX {
             return self.write_head(start, len, kind::DATA, 0, id);
@@ -272,8 +289,8 @@ impl Sender {
     }
 }
 
-/// Moves the payload behind the head at `start` apart, so that every frame has a head of their own in
-/// front of them; the number of frames.
+/// Splits the payload after the header at `start` into frames of [`PAYLOAD_LEN_MAX`] bytes, by inserting
+/// space for a header before each additional frame. Returns the number of frames.
 fn spread(buf: &mut Vec<u8>, start: usize) -> usize {
     let payload = start + HEAD_LEN;
     let len = buf.len() - payload;
@@ -287,9 +304,10 @@ fn spread(buf: &mut Vec<u8>, start: usize) -> usize {
     frames
 }
 
-/// With this much waiting for the socket, bodies wait in their queues and nobody is asked for more.
+/// High-water mark of the output. At or above it, new data is queued on its stream and no stream is reported
+/// as writable.
 pub(super) const OUTPUT_HIGH_BYTES: usize = 256 << 10;
-/// Memory an empty output keeps.
+/// Capacity that the output buffer retains when it is empty.
 const OUTPUT_KEPT_BYTES_MAX: usize = 2 * OUTPUT_HIGH_BYTES;
 
 #[cfg(test)]
@@ -297,12 +315,13 @@ mod tests {
     use super::*;
     use std::time::Instant;
 
-    /// Kinds and payload lengths of the frames in the output, which is consumed.
+    /// Consumes the output and returns the type, stream ID and payload length of each frame.
     fn frames(sender: &mut Sender) -> Vec<(u8, u32, usize)> {
         let mut input = sender.out.pending();
         let mut found = Vec::new();
         while !input.is_empty() {
-            let frame = frame::Frame::take(&mut input).unwrap().expect("whole frames only");
+            let frame =
+                frame::Frame::take(&mut input).unwrap().expect("the output contains only complete frames");
             found.push((frame.kind, frame.stream, frame.payload.len()));
         }
         sender.out.consume(sender.out.len());
@@ -316,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_goes_out_in_frames() {
+    fn data_within_the_window_is_split_into_frames() {
         let (mut sender, mut streams, keys) = set_up(1 << 20, 1);
         let body: Vec<u8> = (0..40_000u32).map(|n| n as u8).collect();
         sender.data(&mut streams, keys[0], |buf| buf.extend_from_slice(&body));
@@ -330,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_waits_and_trailers_wait_behind_it() {
+    fn data_beyond_the_window_is_queued_before_the_trailers() {
         let (mut sender, mut streams, keys) = set_up(10, 1);
         sender.data(&mut streams, keys[0], |buf| buf.extend_from_slice(&[1; 25]));
         sender.finish(&mut streams, keys[0], &[("grpc-status", b"0")]);
@@ -346,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn the_connection_window_is_shared_in_turn() {
+    fn connection_window_is_shared_round_robin() {
         let (mut sender, mut streams, keys) = set_up(1 << 20, 3);
         sender.window = SendWindow::new(0);
         for key in &keys {
@@ -361,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn offers_are_fair_and_follow_the_room() {
+    fn writable_streams_are_reported_in_order_with_the_available_window() {
         let (mut sender, mut streams, keys) = set_up(50_000, 2);
         for key in &keys {
             sender.want(&mut streams, *key);
@@ -380,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_header_block_continues() {
+    fn long_header_block_uses_continuation_frames() {
         let (mut sender, _, _) = set_up(0, 0);
         sender.headers(1, &[("grpc-message", &[b'x'; 40_000])], true);
         let kinds: Vec<(u8, usize)> =

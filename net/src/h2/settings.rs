@@ -1,21 +1,22 @@
-//! SETTINGS (RFC 9113 §6.5): the few we send, and what the peer's mean to us.
+//! SETTINGS frames (RFC 9113 §6.5): the values that Kontiki advertises, and the peer's values that affect it.
 //!
-//! We never change ours after the first frame, so the peer's ack of it decides nothing and is not awaited.
+//! The server never changes its settings after the first frame, so it does not wait for the peer's
+//! acknowledgement.
 
 use super::error::{ConnectionError, Reason};
 use super::frame::{self, PAYLOAD_LEN_MAX, WEB_PAYLOAD_LEN_MAX, kind};
 
-/// Initial flow-control window of both sides until told otherwise (§6.9.2).
+/// Default initial size of a flow-control window, in bytes (§6.9.2).
 pub const WINDOW_DEFAULT: u32 = 65_535;
-/// Largest window (§6.9.1).
+/// Maximum size of a flow-control window, in bytes (§6.9.1).
 pub const WINDOW_MAX: u32 = (1 << 31) - 1;
 
-/// The peer's settings we act upon.
+/// The peer's settings that affect what this side sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerSettings {
-    /// What its decoder keeps of our fields.
+    /// Maximum size of the peer's HPACK dynamic table, in bytes.
     pub header_table_size: u32,
-    /// Window of each stream we send on.
+    /// Initial send window of each stream, in bytes.
     pub initial_window_size: u32,
 }
 
@@ -26,9 +27,16 @@ impl Default for PeerSettings {
 }
 
 impl PeerSettings {
-    /// Takes over the pairs of a SETTINGS payload, in order. Unknown ones and those that concern only servers of web
-    /// pages are ignored after a check of their range; so is MAX_FRAME_SIZE, since like grpc-go we never send more
-    /// than the smallest value it may have.
+    /// Applies the settings in a SETTINGS payload, in order.
+    ///
+    /// Settings that Kontiki does not use are ignored. ENABLE_PUSH and MAX_FRAME_SIZE are only checked for
+    /// their range: like grpc-go, Kontiki never pushes and never sends frames above the smallest legal
+    /// maximum.
+    ///
+    /// # Errors
+    ///
+    /// Returns a connection error if the payload length is not a multiple of six bytes or a value is out of
+    /// range.
     pub fn apply(&mut self, payload: &[u8]) -> Result<(), ConnectionError> {
         if !payload.len().is_multiple_of(PAIR_LEN) {
             return fail(Reason::FrameSizeError, "settings payload");
@@ -53,7 +61,7 @@ impl PeerSettings {
     }
 }
 
-/// Appends our SETTINGS: what etcd's plain port sends, no more.
+/// Appends the SETTINGS frame that grpc-go sends on etcd's plaintext client port.
 pub fn put_own(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
     let mut payload = [0; 2 * PAIR_LEN];
     let mut len = 0;
@@ -69,11 +77,11 @@ pub fn put_own(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
     frame::put(out, kind::SETTINGS, 0, 0, &payload[..len]);
 }
 
-/// Window of the connection and of each stream on the web's ports.
+/// Initial receive window, in bytes, of a connection that also serves plain HTTP and of each of its streams.
 pub const WEB_WINDOW: u32 = 1 << 20;
 
-/// Appends our SETTINGS and the first credit of a web's port: what Go's `net/http` sends, behind which etcd serves gRPC
-/// where there is TLS.
+/// Appends the SETTINGS frame and the initial WINDOW_UPDATE that Go's `net/http` sends. On TLS ports, etcd
+/// serves gRPC through `net/http`.
 pub fn put_web(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
     let pairs = [
         (id::MAX_FRAME_SIZE, WEB_PAYLOAD_LEN_MAX as u32),
@@ -110,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_settings_are_etcds() {
+    fn grpc_settings_match_etcd() {
         let mut out = Vec::new();
         put_own(&mut out, None);
         assert_eq!(out, [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0x40, 0]);
@@ -119,9 +127,9 @@ mod tests {
         assert_eq!(out, [0, 0, 12, 4, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0x40, 0, 0, 3, 0, 0, 0, 7]);
     }
 
-    /// Recorded from etcd 3.6.16.
+    /// The expected bytes were recorded from etcd 3.6.16.
     #[test]
-    fn those_of_the_web_are_gos() {
+    fn net_http_settings_match_etcd() {
         let mut out = Vec::new();
         put_web(&mut out, None);
         let settings =
@@ -135,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_values_are_checked() {
+    fn out_of_range_peer_settings_are_rejected() {
         let check = |pair: [u8; 6], expected: Result<PeerSettings, Reason>| {
             let mut settings = PeerSettings::default();
             let result = settings.apply(&pair).map(|()| settings).map_err(|error| error.reason);

@@ -1,18 +1,21 @@
-//! The streams of a connection: a slab of reused slots and the state machine of RFC 9113 §5.1, seen by a server.
+//! The streams of one connection, stored in reusable slots. Each follows the server's side of the state
+//! machine in RFC 9113 §5.1.
 //!
 //! ```text
 //!            HEADERS                      HEADERS + END_STREAM
 //!   idle ─────────────► Open ──────────────┐ ┌───────────── idle
 //!                        │                 ▼ ▼
-//!       we end our side  │  END_STREAM   HalfClosedRemote
+//!       response ends    │  END_STREAM   HalfClosedRemote
 //!                        │ ────────────►   │
-//!                        ▼                 │ we end our side
+//!                        ▼                 │ response ends
 //!                 HalfClosedLocal ─────────┴────► closed (the slot is free)
 //!                        END_STREAM, or the linger time passed (RST_STREAM)
 //! ```
-//! RST_STREAM from either side leads straight to closed. A stream whose answer ended before its request did lingers:
-//! clients often send their END_STREAM in a frame of its own, and a reset they do not need costs both sides more than
-//! a short wait. After that it is reset with NO_ERROR, as grpc-go does at once.
+//! RST_STREAM from either side closes a stream immediately.
+//!
+//! A stream whose response ends before its request does *lingers* for a short time. Clients often send
+//! END_STREAM in a separate frame, and an unnecessary reset costs both sides more than a short wait. If the
+//! request has still not ended by then, the stream is reset with NO_ERROR, which grpc-go does immediately.
 
 use super::error::Reason;
 use super::flow::{RecvWindow, STREAM_WINDOW_MAX, SendWindow};
@@ -21,8 +24,10 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::time::{Duration, Instant};
 
-/// Names an open stream. Its slot is smaller than the number of streams ever open at once, so that the layer above
-/// can keep its own state in a plain `Vec` beside ours; a key of a closed stream is never valid again.
+/// A handle to an open stream. It never becomes valid again after the stream has closed.
+///
+/// The slot index is always less than the peak number of concurrent streams, so the caller can keep its own
+/// per-stream state in a `Vec` indexed by slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamKey {
     pub(crate) slot: u32,
@@ -30,18 +35,18 @@ pub struct StreamKey {
 }
 
 impl StreamKey {
-    /// Index of the stream's slot.
+    /// Returns the index of the stream's slot.
     pub fn slot(self) -> usize {
         self.slot as usize
     }
 
-    /// The HTTP/2 stream identifier.
+    /// Returns the HTTP/2 stream identifier.
     pub fn id(self) -> u32 {
         self.id
     }
 }
 
-/// Where a stream stands; closed streams have none.
+/// The state of a stream (RFC 9113 §5.1). Idle and closed streams have no slot and therefore no state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Open,
@@ -49,31 +54,31 @@ pub(super) enum State {
     HalfClosedLocal,
 }
 
-/// Trailers waiting for the body before them.
+/// Header fields with owned values, used for trailers that wait behind queued data.
 pub(super) type OwnedFields = Vec<(&'static str, Vec<u8>)>;
 
 #[derive(Debug)]
 pub(super) struct Stream {
-    /// 0 while the slot is free.
+    /// The stream identifier, or 0 if the slot is free.
     pub(super) id: u32,
     pub(super) state: State,
     pub(super) opened_at: Instant,
     pub(super) recv_window: RecvWindow,
     pub(super) send_window: SendWindow,
-    /// What `content-length` promised and has not come yet.
+    /// Bytes of the request body still expected according to `content-length`.
     pub(super) body_left: Option<u64>,
-    /// Body bytes waiting for a window; sent up to `queue_sent`.
+    /// Response data that could not be sent immediately. The first `queue_sent` bytes have been sent since.
     pub(super) queue: Vec<u8>,
     pub(super) queue_sent: usize,
-    /// Sent once the queue is empty; nothing may be queued behind them.
+    /// Trailers to send when the queue is empty. No more data may be queued once they are set.
     pub(super) trailers: Option<OwnedFields>,
-    /// The end of the request is answered by a reset all the same.
+    /// Whether to send RST_STREAM even if the request ends while the stream lingers.
     pub(super) reset_at_end: bool,
-    /// Stands in the sender's list of streams with something to send.
+    /// Whether the stream is in the sender's `ready` queue.
     pub(super) scheduled: bool,
-    /// The layer above has more to write and wants to be asked.
+    /// Whether the caller has asked to be notified when the stream is writable.
     pub(super) wants: bool,
-    /// Stands in the sender's list of streams to ask.
+    /// Whether the stream is in the sender's `writable` queue.
     pub(super) offered: bool,
 }
 
@@ -105,26 +110,28 @@ impl Stream {
     }
 }
 
-/// All streams that are not closed, and what must be remembered of some that are.
+/// The open and half-closed streams of a connection, and the IDs of recently reset streams.
 #[derive(Debug)]
 pub(super) struct Streams {
     slots: Vec<Stream>,
     free: Vec<u32>,
     by_id: HashMap<u32, u32, BuildHasherDefault<IdHasher>>,
-    /// Highest identifier the peer has opened.
+    /// The highest stream identifier that the peer has used.
     pub(super) last_id: u32,
-    /// Streams answered before their request ended, oldest first, with the time they are reset.
+    /// Streams whose response ended before their request, oldest first, each with the time at which it is
+    /// reset.
     lingering: VecDeque<(StreamKey, Instant)>,
-    /// The last streams we reset: frames for them were sent in good faith and are ignored (§5.4.2).
+    /// The streams that the server reset most recently. Frames for them are ignored, because the peer may
+    /// have sent them before it saw the reset (§5.4.2).
     reset: VecDeque<u32>,
-    /// The latest time the connection was told.
+    /// The most recent time passed to the connection.
     pub(super) now: Instant,
-    /// What a new stream may send.
+    /// Initial receive window of a new stream, in bytes.
     recv_window: u32,
 }
 
 impl Streams {
-    /// None yet; `recv_window` is our SETTINGS_INITIAL_WINDOW_SIZE.
+    /// Creates an empty table. `recv_window` is the server's SETTINGS_INITIAL_WINDOW_SIZE.
     pub(super) fn new(now: Instant, recv_window: u32) -> Streams {
         Streams {
             recv_window,
@@ -138,12 +145,12 @@ impl Streams {
         }
     }
 
-    /// Number of streams not closed.
+    /// Returns the number of open and half-closed streams.
     pub(super) fn count(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Opens stream `id`, which must be higher than any before.
+    /// Opens stream `id`, which must be higher than all earlier IDs. `body` is the `content-length`, if any.
     pub(super) fn open(
         &mut self,
         id: u32,
@@ -151,7 +158,11 @@ impl Streams {
         end_stream: bool,
         body: Option<u64>,
     ) -> StreamKey {
-        debug_assert!(id > self.last_id, "stream {id} after {}", self.last_id);
+        debug_assert!(
+            id > self.last_id,
+            "stream ID {id} is not higher than the previous ID {}",
+            self.last_id
+        );
         self.last_id = id;
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Stream::vacant(self.now));
@@ -172,25 +183,25 @@ impl Streams {
         self.by_id.get(&id).map(|&slot| StreamKey { slot, id })
     }
 
-    /// The stream of `key`, unless it is closed.
+    /// Returns the stream for `key`, or `None` if it has closed.
     pub(super) fn live(&mut self, key: StreamKey) -> Option<&mut Stream> {
         self.slots.get_mut(key.slot()).filter(|stream| stream.id == key.id)
     }
 
-    /// The stream of a key known to be open.
+    /// Returns the stream for `key`. Panics if it has closed.
     pub(super) fn at(&mut self, key: StreamKey) -> &mut Stream {
         let stream = &mut self.slots[key.slot()];
         assert!(stream.id == key.id, "slot holds stream {} instead of {}", stream.id, key.id);
         stream
     }
 
-    /// Every open stream, by slot.
+    /// Iterates over the open and half-closed streams in slot order.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (StreamKey, &mut Stream)> {
         let open = self.slots.iter_mut().enumerate().filter(|(_, stream)| stream.id != 0);
         open.map(|(slot, stream)| (stream.key(slot as u32), stream))
     }
 
-    /// Our side has ended. Returns whether the stream is closed by it.
+    /// Records the end of the response. Returns `true` if this closed the stream, and `false` if it lingers.
     pub(super) fn end_local(&mut self, key: StreamKey) -> bool {
         let due = self.now + LINGER_TIME;
         let stream = self.at(key);
@@ -204,7 +215,7 @@ impl Streams {
         false
     }
 
-    /// The peer's side has ended.
+    /// Records the end of the request. May append a RST_STREAM frame to `out`.
     pub(super) fn end_remote(&mut self, key: StreamKey, out: &mut Vec<u8>) {
         let stream = self.at(key);
         match stream.state {
@@ -215,7 +226,7 @@ impl Streams {
         }
     }
 
-    /// Frees the slot.
+    /// Closes the stream and frees its slot without sending anything.
     pub(super) fn close(&mut self, key: StreamKey) {
         let stream = self.at(key);
         stream.id = 0;
@@ -229,7 +240,7 @@ impl Streams {
         self.free.push(key.slot);
     }
 
-    /// Closes the stream with RST_STREAM.
+    /// Closes the stream and appends a RST_STREAM frame to `out`.
     pub(super) fn reset(&mut self, key: StreamKey, reason: Reason, out: &mut Vec<u8>) {
         frame::put_reset(out, key.id, reason);
         self.close(key);
@@ -243,12 +254,12 @@ impl Streams {
         self.reset.push_back(id);
     }
 
-    /// Whether we reset stream `id` not long ago.
+    /// Returns whether the server recently reset stream `id`.
     pub(super) fn was_reset(&self, id: u32) -> bool {
         self.reset.contains(&id)
     }
 
-    /// Resets the streams whose linger time is over.
+    /// Resets the streams that have lingered for [`LINGER_TIME`].
     pub(super) fn expire_lingering(&mut self, out: &mut Vec<u8>) {
         while let Some((key, due)) = self.next_lingering() {
             if due > self.now {
@@ -259,7 +270,7 @@ impl Streams {
         }
     }
 
-    /// The oldest lingering stream; those that closed meanwhile are dropped on the way.
+    /// Returns the oldest lingering stream, first discarding entries for streams that have already closed.
     fn next_lingering(&mut self) -> Option<(StreamKey, Instant)> {
         while let Some(&(key, due)) = self.lingering.front() {
             if self.live(key).is_some() {
@@ -270,15 +281,17 @@ impl Streams {
         None
     }
 
-    /// When [`Self::expire_lingering`] has work next (or earlier).
+    /// Returns when to call [`Self::expire_lingering`]. The time may be early if the oldest entry is stale.
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         self.lingering.front().map(|(_, due)| *due)
     }
 }
 
-/// Spreads stream identifiers, which are small and odd, over the map. Deterministic, and the map is never iterated.
-/// A peer that picks identifiers to collide needs them all open at once; the ledger keeps those so few that a lookup
-/// stays in the microseconds.
+/// A fast multiplicative hasher for stream identifiers, which are small odd numbers.
+///
+/// The hash is deterministic, and the map is never iterated. A peer that chooses colliding identifiers must
+/// keep all those streams open, and the connection's memory limit allows so few that a lookup still takes
+/// microseconds.
 #[derive(Debug, Default)]
 pub(super) struct IdHasher(u64);
 
@@ -298,11 +311,11 @@ impl Hasher for IdHasher {
     }
 }
 
-/// How long a finished answer waits for the end of its request.
+/// How long a stream whose response is complete waits for the end of the request.
 const LINGER_TIME: Duration = Duration::from_millis(50);
-/// Streams we reset and still recognise.
+/// Number of reset stream IDs to remember.
 const RESET_KEPT_COUNT_MAX: usize = 128;
-/// Queue memory a free slot keeps.
+/// Queue capacity that a free slot retains.
 const QUEUE_KEPT_BYTES_MAX: usize = 512;
 
 #[cfg(test)]
@@ -310,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_reused_and_old_keys_are_dead() {
+    fn slots_are_reused_and_stale_keys_are_invalid() {
         let mut streams = Streams::new(Instant::now(), 0);
         let first = streams.open(1, 100, true, None);
         assert_eq!(streams.find(1), Some(first));
@@ -323,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn an_early_answer_lingers_then_resets() {
+    fn stream_lingers_after_an_early_response_and_is_then_reset() {
         let start = Instant::now();
         let mut streams = Streams::new(start, 0);
         let (patient, hasty) = (streams.open(1, 0, false, None), streams.open(3, 0, false, None));

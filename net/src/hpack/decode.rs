@@ -1,7 +1,8 @@
-//! Header block to fields (RFC 7541 §3.2 and §6).
+//! Decodes header blocks into header fields (RFC 7541 §3.2 and §6).
 //!
-//! Work per block is linear in its length and memory is bounded by the list's limit plus one literal, which is no
-//! longer than 8/5 of the block. Every error is the peer's and ends the connection: after it the tables differ.
+//! Decoding takes time linear in the length of the block. Memory is bounded by the limit of the [`FieldList`]
+//! plus one literal, which is at most 8/5 of the length of the block. Any error must close the connection,
+//! because the dynamic table is no longer synchronized with the peer's.
 
 use super::TABLE_SIZE_BYTES_MAX;
 use super::dynamic_table::DynamicTable;
@@ -9,41 +10,53 @@ use super::field::{FieldList, FieldName, is_value};
 use super::huffman;
 use super::static_table::{self, STATIC_COUNT};
 
-/// One direction's decoding state; lives as long as the connection.
+/// The HPACK decoding state of one connection.
 #[derive(Debug, Default)]
 pub struct Decoder {
     dynamic: DynamicTable,
-    /// Names and values of a literal on their way into the dynamic table.
+    /// Buffer for the name and value of the literal field being decoded.
     scratch: Vec<u8>,
 }
 
-/// What is wrong with a header block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why a header block cannot be decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The block ends inside an instruction.
+    /// The block ends in the middle of a field or a table size update.
+    #[error("header block is truncated")]
     Truncated,
-    /// Index 0 or beyond the last entry.
+    /// An index is 0 or lies beyond the last table entry.
+    #[error("header table index is out of range")]
     BadIndex,
-    /// An integer of more than 28 bits.
+    /// An integer has more than four continuation bytes (28 bits).
+    #[error("integer in header block is too large")]
     IntegerTooLarge,
-    /// A string whose Huffman form is broken.
+    /// A Huffman-coded string is invalid.
+    #[error("header block contains an invalid Huffman string")]
     BadHuffman,
-    /// A table size update after a field, or above the limit we gave.
+    /// A table size update follows a field or exceeds [`TABLE_SIZE_BYTES_MAX`].
+    #[error("header table size update is misplaced or too large")]
     BadSizeUpdate,
 }
 
 impl Decoder {
-    /// A decoder with an empty table of the default size.
+    /// Creates a decoder with an empty dynamic table of the default size.
     pub fn new() -> Decoder {
         Decoder::default()
     }
 
-    /// Decodes one complete header block into `fields`, replacing what it held.
+    /// Decodes one complete header block into `fields`, replacing its previous contents.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`DecodeError`] if the block is malformed. The decoder must not be used afterwards. A block
+    /// that is merely too large is not an error; check [`FieldList::overflowed`].
     pub fn decode(&mut self, block: &[u8], fields: &mut FieldList) -> Result<(), DecodeError> {
         fields.clear();
         let mut input = Reader { rest: block };
         let mut first_field_seen = false;
         while let Some(&byte) = input.rest.first() {
+            // The leading bits select the representation (§6): 1 is an indexed field, 01 a literal that is
+            // added to the table, 001 a table size update, and 000 a literal that is not added.
             if byte & 0x80 != 0 {
                 let index = input.integer(7)?;
                 let (name, text, value) = lookup(&self.dynamic, index)?;
@@ -96,7 +109,8 @@ impl Decoder {
     }
 }
 
-/// Entry of an HPACK index: static first, then dynamic by age.
+/// Returns the class, name and value at an HPACK index. Static entries come first, then dynamic entries from
+/// newest to oldest.
 fn lookup(dynamic: &DynamicTable, index: usize) -> Result<(FieldName, &[u8], &[u8]), DecodeError> {
     if index <= STATIC_COUNT {
         let field = static_table::entry(index).ok_or(DecodeError::BadIndex)?;
@@ -105,13 +119,13 @@ fn lookup(dynamic: &DynamicTable, index: usize) -> Result<(FieldName, &[u8], &[u
     dynamic.entry(index - STATIC_COUNT - 1).ok_or(DecodeError::BadIndex)
 }
 
-/// What is left of the block.
+/// A cursor over the unread part of a header block.
 struct Reader<'a> {
     rest: &'a [u8],
 }
 
 impl Reader<'_> {
-    /// An integer whose first byte keeps `prefix_bits` for it (§5.1), at most four bytes after that.
+    /// Reads an integer with a prefix of `prefix_bits` bits and at most four continuation bytes (§5.1).
     fn integer(&mut self, prefix_bits: u32) -> Result<usize, DecodeError> {
         let mask = (1usize << prefix_bits) - 1;
         let mut value = self.byte()? as usize & mask;
@@ -128,7 +142,7 @@ impl Reader<'_> {
         Err(DecodeError::IntegerTooLarge)
     }
 
-    /// Appends a string literal (§5.2) to `out`.
+    /// Reads a string literal (§5.2) and appends its decoded bytes to `out`.
     fn string(&mut self, out: &mut Vec<u8>) -> Result<(), DecodeError> {
         let huffman_coded = self.rest.first().ok_or(DecodeError::Truncated)? & 0x80 != 0;
         let len = self.integer(7)?;
@@ -157,7 +171,8 @@ mod tests {
         (0..digits.len()).step_by(2).map(|i| u8::from_str_radix(&digits[i..i + 2], 16).unwrap()).collect()
     }
 
-    /// Decodes `blocks` with one decoder, comparing each with lines of `name: value`.
+    /// Decodes the hex-encoded blocks with one decoder, and compares each with its expected `name: value`
+    /// lines.
     fn check(blocks: &[(&str, &str)]) {
         let mut decoder = Decoder::new();
         let mut fields = FieldList::new(1 << 16);
@@ -179,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn rfc_7541_c2_single_fields() {
+    fn decodes_rfc_7541_c2_single_fields() {
         check(&[(
             "400a 6375 7374 6f6d 2d6b 6579 0d63 7573 746f 6d2d 6865 6164 6572",
             "custom-key: custom-header",
@@ -196,7 +211,7 @@ mod tests {
     ];
 
     #[test]
-    fn rfc_7541_c3_requests_without_huffman() {
+    fn decodes_rfc_7541_c3_requests_without_huffman() {
         check(&[
             ("8286 8441 0f77 7777 2e65 7861 6d70 6c65 2e63 6f6d", REQUESTS[0]),
             ("8286 84be 5808 6e6f 2d63 6163 6865", REQUESTS[1]),
@@ -205,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn rfc_7541_c4_requests_with_huffman() {
+    fn decodes_rfc_7541_c4_requests_with_huffman() {
         check(&[
             ("8286 8441 8cf1 e3c2 e5f2 3a6b a0ab 90f4 ff", REQUESTS[0]),
             ("8286 84be 5886 a8eb 1064 9cbf", REQUESTS[1]),
@@ -214,8 +229,8 @@ mod tests {
     }
 
     #[test]
-    fn rfc_7541_c6_responses_with_eviction() {
-        // The table of the example holds 256 bytes; the leading size update (3fe101) sets it.
+    fn decodes_rfc_7541_c6_responses_with_eviction() {
+        // The example in the RFC uses a 256-byte table. The leading size update (3fe101) selects that size.
         check(&[
             (
                 "3fe1 01 4882 6402 5885 aec3 771a 4b61 96d0 7abe 9410 54d4 44a8 2005 9504 0b81 66e0 82a6 2d1b ff6e \
@@ -239,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_blocks_are_refused() {
+    fn malformed_blocks_are_rejected() {
         fails("80", DecodeError::BadIndex);
         fails("be", DecodeError::BadIndex);
         fails("ff", DecodeError::Truncated);
@@ -262,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn an_indexing_bomb_keeps_memory_bounded() {
+    fn decoded_fields_stay_within_the_list_limit() {
         let mut block = hex("4001 61 7fa1 1e");
         block.extend_from_slice(&[b'x'; 4000]);
         block.extend_from_slice(&[0xbe; 60_000]);

@@ -1,24 +1,27 @@
-//! The dynamic table (RFC 7541 §2.3.2): a FIFO of the fields the peer asked us to remember.
+//! The decoder's dynamic table (RFC 7541 §2.3.2): a FIFO queue of header fields that later blocks can refer
+//! to by index.
 //!
-//! A Go client adds one entry per call (its `grpc-timeout` changes every time), so adding must not allocate: texts
-//! stand in one buffer of twice the table's size, appended at the end and moved to the front when the end is reached.
+//! A Go client adds an entry with every call, because its `grpc-timeout` changes each time, so insertion must
+//! not allocate. Names and values are appended to one buffer of twice the table size. When the end of the
+//! buffer is reached, the live entries are moved to its start.
 
 use super::field::FieldName;
 use super::{ENTRY_OVERHEAD_BYTES, TABLE_SIZE_BYTES_MAX};
 
-/// Entries by age, newest first, bounded by [`TABLE_SIZE_BYTES_MAX`].
+/// A dynamic table whose size is at most [`TABLE_SIZE_BYTES_MAX`].
 #[derive(Debug)]
 pub struct DynamicTable {
-    /// Entry `n` ever added stands at `n % ENTRY_COUNT_MAX`.
+    /// A ring buffer. The `n`th entry ever added is at index `n % ENTRY_COUNT_MAX`.
     entries: Box<[Entry; ENTRY_COUNT_MAX]>,
-    /// Entries ever added.
+    /// The number of entries ever added.
     added: usize,
-    /// Entries present: `added - count .. added`.
+    /// The number of live entries. Their numbers are `added - count..added`.
     count: usize,
-    /// Texts of the entries present, contiguous and in order of age, end at `text_end`.
+    /// The names and values of the live entries. They are contiguous, oldest first, and end at `text_end`.
     texts: Box<[u8]>,
     text_end: usize,
-    /// Size of the entries present, by RFC 7541 §4.1; `size_bytes <= size_bytes_max <= TABLE_SIZE_BYTES_MAX`.
+    /// The size of the live entries as defined in RFC 7541 §4.1. Invariant: `size_bytes <= size_bytes_max <=
+    /// TABLE_SIZE_BYTES_MAX`.
     size_bytes: usize,
     size_bytes_max: usize,
 }
@@ -42,7 +45,7 @@ impl Entry {
 }
 
 impl DynamicTable {
-    /// An empty table of the default size.
+    /// Creates an empty table of the default size.
     pub fn new() -> DynamicTable {
         let vacant = Entry { name: FieldName::Other, start: 0, name_len: 0, value_len: 0 };
         DynamicTable {
@@ -56,7 +59,7 @@ impl DynamicTable {
         }
     }
 
-    /// Class, name and value of the entry of age `age`, 0 being the newest.
+    /// Returns the class, name and value of an entry. `age` is 0 for the newest entry.
     pub fn entry(&self, age: usize) -> Option<(FieldName, &[u8], &[u8])> {
         if age >= self.count {
             return None;
@@ -67,7 +70,8 @@ impl DynamicTable {
         Some((entry.name, name, value))
     }
 
-    /// Adds an entry, evicting the oldest as needed; one larger than the whole table just empties it (§4.4).
+    /// Adds an entry and evicts the oldest entries as needed. An entry larger than the table empties the
+    /// table and is not added (§4.4).
     pub fn insert(&mut self, name: FieldName, text: &[u8], value: &[u8]) {
         let size_bytes = text.len() + value.len() + ENTRY_OVERHEAD_BYTES;
         self.evict_to(self.size_bytes_max.saturating_sub(size_bytes));
@@ -90,14 +94,18 @@ impl DynamicTable {
         self.size_bytes += size_bytes;
     }
 
-    /// Sets the size limit (§4.3), at most [`TABLE_SIZE_BYTES_MAX`].
+    /// Sets the maximum size of the table and evicts entries that no longer fit (§4.3).
+    ///
+    /// # Panics
+    ///
+    /// Panics if `size_bytes_max` exceeds [`TABLE_SIZE_BYTES_MAX`].
     pub fn resize(&mut self, size_bytes_max: usize) {
-        assert!(size_bytes_max <= TABLE_SIZE_BYTES_MAX, "table of {size_bytes_max} bytes");
+        assert!(size_bytes_max <= TABLE_SIZE_BYTES_MAX, "table size {size_bytes_max} exceeds the maximum");
         self.size_bytes_max = size_bytes_max;
         self.evict_to(size_bytes_max);
     }
 
-    /// Number of entries present.
+    /// Returns the number of entries in the table.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -130,13 +138,14 @@ impl Default for DynamicTable {
     }
 }
 
-/// A full table of empty fields.
+/// Maximum number of entries, reached when all names and values are empty.
 const ENTRY_COUNT_MAX: usize = TABLE_SIZE_BYTES_MAX / ENTRY_OVERHEAD_BYTES;
 
-/// Live texts fit in half of it, so room for one more is always found at the end or after a move.
+/// Size of the text buffer. Live entries occupy at most half of it, so a new entry always fits after they are
+/// moved to the start.
 const TEXT_BYTES_MAX: usize = 2 * TABLE_SIZE_BYTES_MAX;
 
-const _: () = assert!(TEXT_BYTES_MAX <= u16::MAX as usize, "offsets are 16 bit");
+const _: () = assert!(TEXT_BYTES_MAX <= u16::MAX as usize, "text offsets must fit in 16 bits");
 
 #[cfg(test)]
 mod tests {
@@ -156,7 +165,9 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn behaves_like_a_plain_queue(steps in proptest::collection::vec((0usize..600, 0usize..5000, 0u8..20), 1..300)) {
+        fn table_matches_a_simple_queue_model(
+            steps in proptest::collection::vec((0usize..600, 0usize..5000, 0u8..20), 1..300),
+        ) {
             let mut table = DynamicTable::new();
             let (mut model, mut size_max): (VecDeque<Vec<u8>>, usize) = (VecDeque::new(), TABLE_SIZE_BYTES_MAX);
             let trim = |model: &mut VecDeque<Vec<u8>>, max: usize| {

@@ -1,29 +1,31 @@
-//! Fields to header block, tuned to gRPC answers.
+//! Encodes header fields into header blocks, optimized for gRPC responses.
 //!
-//! The three fields of every successful answer that the static table lacks are put into the peer's table the first
-//! time they are sent and are one byte each from then on; nothing else is ever added, so they are never evicted. All
-//! other fields are literals in plain text: they belong to errors, which are rare and short.
+//! Every successful response has three fields that are not in the static table. The encoder adds them to the
+//! peer's dynamic table on first use, after which each takes one byte. It never adds anything else, so these
+//! *pinned* fields are never evicted. Other fields that are not in the static table are sent as literals
+//! without Huffman coding; they mostly belong to errors, which are rare and short.
 
 use super::TABLE_SIZE_BYTES_MAX;
 use super::static_table::{self, STATIC_COUNT};
 
-/// A name, in lower case, and a value.
+/// A header field: a lowercase name and a value.
 pub type Field<'a> = (&'static str, &'a [u8]);
 
-/// One direction's encoding state; lives as long as the connection.
+/// The HPACK encoding state of one connection.
 #[derive(Debug, Default)]
 pub struct Encoder {
-    /// When each of [`PINNED`] was added to the peer's table, counting from 1; 0 if it is not there.
+    /// For each field in [`PINNED`], its 1-based position in the order of insertion into the peer's table, or
+    /// 0 if it is not in the table.
     added_as: [u8; PINNED.len()],
     added: u8,
-    /// The peer allows too small a table for [`PINNED`]: everything is literal.
+    /// Whether the peer's table is too small for [`PINNED`]. If so, the dynamic table is not used.
     table_off: bool,
-    /// A size update the next block must begin with (RFC 7541 §4.2).
+    /// A table size update that must be sent at the start of the next block (RFC 7541 §4.2).
     size_update: Option<usize>,
 }
 
 impl Encoder {
-    /// An encoder that assumes the peer's default table size.
+    /// Creates an encoder that assumes the peer uses the default table size.
     pub fn new() -> Encoder {
         Encoder::default()
     }
@@ -41,11 +43,12 @@ impl Encoder {
         }
     }
 
-    /// Takes over the peer's SETTINGS_HEADER_TABLE_SIZE: what it can keep of what we send.
+    /// Applies the peer's SETTINGS_HEADER_TABLE_SIZE. The next block announces the resulting table size.
     pub fn set_table_size(&mut self, size_bytes: u32) {
         let size = (size_bytes as usize).min(TABLE_SIZE_BYTES_MAX);
         self.table_off = size < PINNED_SIZE_BYTES;
-        // Emptying the table first makes any order of changes safe: a later enlargement starts from nothing.
+        // A table that is too small is emptied completely. If the peer enlarges it later, the pinned fields
+        // are inserted again from scratch.
         if self.table_off {
             (self.added_as, self.added) = ([0; PINNED.len()], 0);
             self.size_update = Some(0);
@@ -67,7 +70,8 @@ impl Encoder {
     }
 }
 
-/// Sends a field in full, or as an index when the static table holds all of it.
+/// Encodes a field as a literal, or as an index if the static table has both its name and its value.
+/// `pattern` and `prefix_bits` select the type of literal (RFC 7541 §6.2).
 fn literal(pattern: u8, prefix_bits: u32, name: &str, value: &[u8], out: &mut Vec<u8>) {
     match static_table::find(name, value) {
         Some((index, true)) => return integer(0x80, 7, index, out),
@@ -85,7 +89,8 @@ fn string(text: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(text);
 }
 
-/// An integer of RFC 7541 §5.1 in the low `prefix_bits` of a byte that begins with `pattern`.
+/// Encodes an integer (RFC 7541 §5.1). The first byte has `pattern` in its high bits and the start of the
+/// value in its low `prefix_bits` bits.
 fn integer(pattern: u8, prefix_bits: u32, value: usize, out: &mut Vec<u8>) {
     let mask = (1usize << prefix_bits) - 1;
     if value < mask {
@@ -101,11 +106,11 @@ fn integer(pattern: u8, prefix_bits: u32, value: usize, out: &mut Vec<u8>) {
     out.push(rest as u8);
 }
 
-/// What every successful answer says besides `:status: 200`.
+/// The fields of every successful gRPC response, other than `:status: 200`.
 const PINNED: [(&str, &[u8]); 3] =
     [("content-type", b"application/grpc"), ("grpc-status", b"0"), ("grpc-message", b"")];
 
-/// Their size in the peer's table.
+/// The total size of [`PINNED`] in a dynamic table.
 const PINNED_SIZE_BYTES: usize = {
     let (mut size, mut at) = (0, 0);
     while at < PINNED.len() {
@@ -115,7 +120,7 @@ const PINNED_SIZE_BYTES: usize = {
     size
 };
 
-// One byte of index reaches 126.
+// The index of every pinned field must fit in one byte, which can encode values up to 126.
 const _: () = assert!(STATIC_COUNT + PINNED.len() < 0x7f);
 
 #[cfg(test)]
@@ -140,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_answer_costs_four_bytes_of_fields() {
+    fn repeated_response_headers_take_four_bytes() {
         let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new());
         for round in 0..3 {
             let (mut head, mut trailers) = (Vec::new(), Vec::new());
@@ -169,7 +174,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn round_trip(blocks in proptest::collection::vec(
+        fn encoded_blocks_decode_to_the_same_fields(blocks in proptest::collection::vec(
             proptest::collection::vec((0usize..6, proptest::collection::vec(0u8..255, 0..300)), 0..8), 0..20)
         ) {
             const NAMES: [&str; 6] =

@@ -1,65 +1,67 @@
-//! Field names as small values, and the list a header block decodes into.
+//! Classified header names, and the list into which a header block is decoded.
 //!
-//! A name is classified once, when its bytes first arrive; the dynamic table keeps the class, so a request whose
-//! fields are all indexed is read without comparing a single string. The list keeps everything in one reused buffer.
+//! A name is classified once, when it first arrives as a literal. The dynamic table stores the class, so
+//! decoding a request whose fields are all indexed compares no strings.
 
-/// A field name a gRPC server acts upon, or the class of one it does not.
+/// The class of a header name: either a specific header that the server uses, or a category of other names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FieldName {
-    /// `:method`
+    /// The `:method` pseudo-header.
     Method,
-    /// `:scheme`
+    /// The `:scheme` pseudo-header.
     Scheme,
-    /// `:path`
+    /// The `:path` pseudo-header.
     Path,
-    /// `:authority`
+    /// The `:authority` pseudo-header.
     Authority,
-    /// `host`, which some clients send instead of `:authority`
+    /// `host`, which some clients send instead of `:authority`.
     Host,
-    /// `:status`, legal in responses only
+    /// `:status`, which is valid only in responses.
     Status,
-    /// `content-type`
+    /// The `content-type` header.
     ContentType,
-    /// `content-length`
+    /// The `content-length` header.
     ContentLength,
-    /// `te`
+    /// The `te` header.
     Te,
-    /// `user-agent`
+    /// The `user-agent` header.
     UserAgent,
-    /// `origin`
+    /// The `origin` header.
     Origin,
-    /// `grpc-timeout`
+    /// The `grpc-timeout` header.
     GrpcTimeout,
-    /// `grpc-encoding`
+    /// The `grpc-encoding` header.
     GrpcEncoding,
-    /// `grpc-accept-encoding`
+    /// The `grpc-accept-encoding` header.
     GrpcAcceptEncoding,
-    /// `hasleader`
+    /// The `hasleader` header.
     HasLeader,
-    /// `token`
+    /// The `token` header.
     Token,
-    /// `authorization`
+    /// The `authorization` header.
     Authorization,
-    /// `client-api-version`
+    /// The `client-api-version` header.
     ClientApiVersion,
-    /// `grpcgateway-accept`
+    /// The `grpcgateway-accept` header.
     GatewayAccept,
-    /// `grpc-metadata-token`, a `token` for the JSON gateway to pass on
+    /// `grpc-metadata-token`, which the JSON gateway forwards as `token`.
     MetadataToken,
-    /// `grpc-metadata-hasleader`, likewise
+    /// `grpc-metadata-hasleader`, which the JSON gateway forwards as `hasleader`.
     MetadataHasLeader,
-    /// A well-formed name nobody here asks for.
+    /// A well-formed name that the server does not use.
     Other,
-    /// `connection` and its kin, which HTTP/2 forbids (RFC 9113 §8.2.2).
+    /// A connection-specific header such as `connection` or `upgrade`, which HTTP/2 forbids (RFC 9113
+    /// §8.2.2).
     ConnectionSpecific,
-    /// A name that starts with a colon and is not one of the five above.
+    /// A pseudo-header other than `:method`, `:scheme`, `:path`, `:authority` and `:status`.
     UnknownPseudo,
-    /// Upper case, empty or otherwise illegal in name or value (RFC 9113 §8.2.1): poisons the whole request.
+    /// A field with an empty or uppercase name, or with illegal characters in its name or value (RFC 9113
+    /// §8.2.1). It makes the whole request malformed.
     Malformed,
 }
 
 impl FieldName {
-    /// Classifies the bytes of a name.
+    /// Classifies a header name.
     pub fn of(name: &[u8]) -> FieldName {
         match name {
             b":method" => FieldName::Method,
@@ -92,7 +94,8 @@ impl FieldName {
         }
     }
 
-    /// The name itself when the class stands for exactly one; such names are not stored with their fields.
+    /// Returns the header name if the class stands for exactly one name. [`FieldList`] does not store such
+    /// names.
     pub fn text(self) -> Option<&'static str> {
         Some(match self {
             FieldName::Method => ":method",
@@ -126,7 +129,7 @@ impl FieldName {
     }
 }
 
-/// Whether `name` consists of the token characters of RFC 9110 §5.6.2, without upper case.
+/// Returns whether `name` is a token as defined in RFC 9110 §5.6.2 and has no uppercase letters.
 fn is_token(name: &[u8]) -> bool {
     !name.is_empty() && name.iter().all(|b| {
         matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'!' | b'#' | b'$' | b'%' | b'&' | b'\'' | b'*' | b'+' | b'-'
@@ -134,24 +137,27 @@ fn is_token(name: &[u8]) -> bool {
     })
 }
 
-/// Whether `value` is free of control characters other than tab (RFC 9110 §5.5); Go's framer asks for the same.
+/// Returns whether `value` has no control characters other than tab (RFC 9110 §5.5). Go's HTTP/2 framer
+/// applies the same rule.
 pub fn is_value(value: &[u8]) -> bool {
     value.iter().all(|&b| (b >= 0x20 && b != 0x7f) || b == b'\t')
 }
 
-/// The fields of one header block, in order, in one buffer that is reused from block to block.
+/// The fields of one header block, in order. They share one buffer, which is reused for the next block.
 ///
-/// Once the decoded size (RFC 7541 §4.1 accounting) passes the limit nothing more is kept and [`Self::overflowed`]
-/// turns true; the decoder goes on, because its table must stay in step with the peer's.
+/// Once the decoded size (as defined in RFC 7541 §4.1) exceeds the limit, further fields are dropped and
+/// [`Self::overflowed`] returns true. The decoder still processes the rest of the block, to keep its dynamic
+/// table synchronized with the peer's.
 #[derive(Debug)]
 pub struct FieldList {
-    /// Names (of fields whose class has no text) and values, back to back.
+    /// The concatenated names and values. A name is omitted if [`FieldName::text`] provides it.
     bytes: Vec<u8>,
     fields: Vec<FieldAt>,
     size_bytes: usize,
     size_bytes_max: usize,
 }
 
+/// The position of one field in [`FieldList::bytes`].
 #[derive(Clone, Copy, Debug)]
 struct FieldAt {
     name: FieldName,
@@ -161,29 +167,29 @@ struct FieldAt {
 }
 
 impl FieldList {
-    /// An empty list that keeps at most `size_bytes_max` bytes of fields.
+    /// Creates an empty list that stores at most `size_bytes_max` bytes of fields.
     pub fn new(size_bytes_max: usize) -> FieldList {
         FieldList { bytes: Vec::new(), fields: Vec::new(), size_bytes: 0, size_bytes_max }
     }
 
-    /// Forgets the fields, keeps the memory.
+    /// Removes all fields but keeps the allocated memory.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.fields.clear();
         self.size_bytes = 0;
     }
 
-    /// Whether the block was larger than the list may hold; the fields are then incomplete.
+    /// Returns whether the block exceeded the size limit, in which case some fields are missing.
     pub fn overflowed(&self) -> bool {
         self.size_bytes > self.size_bytes_max
     }
 
-    /// Class and value of each field, in the order of the block.
+    /// Iterates over the class and value of each field, in the order received.
     pub fn iter(&self) -> impl Iterator<Item = (FieldName, &[u8])> {
         self.fields.iter().map(|at| (at.name, &self.bytes[at.value_start as usize..at.end as usize]))
     }
 
-    /// Name and value of each field as bytes; slower than [`Self::iter`], for tests and tools.
+    /// Iterates over the name and value of each field. This is slower than [`Self::iter`].
     pub fn iter_text(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.fields.iter().map(|at| {
             let stored = &self.bytes[at.start as usize..at.value_start as usize];
@@ -192,7 +198,7 @@ impl FieldList {
         })
     }
 
-    /// Adds a field; `text` is its name as bytes.
+    /// Adds a field whose name has the class `name` and the bytes `text`.
     pub(super) fn push(&mut self, name: FieldName, text: &[u8], value: &[u8]) {
         self.size_bytes += text.len() + value.len() + super::ENTRY_OVERHEAD_BYTES;
         if self.overflowed() {
@@ -250,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn values_without_controls_pass() {
+    fn values_with_control_characters_are_invalid() {
         assert!(is_value(b"plain \t text \xff"));
         for bad in [&b"a\0"[..], b"a\r\nb", b"\x7f"] {
             assert!(!is_value(bad));

@@ -1,15 +1,21 @@
-//! Huffman coded strings (RFC 7541 §5.2 and appendix B).
+//! Huffman coding of string literals (RFC 7541 §5.2 and appendix B).
 //!
-//! The code is canonical: symbols of equal length have consecutive codes in symbol order. So the table of appendix B
-//! is fully given by its 257 lengths, and everything else is derived from them at compile time. Decoding looks eight
-//! bits up at once, which settles every letter, digit and most punctuation; the rest walks the lengths.
+//! The code is canonical: symbols with the same code length have consecutive codes, in symbol order. The 257
+//! code lengths therefore define the whole table of appendix B, and the other tables are derived from them at
+//! compile time.
+//!
+//! The decoder looks up eight bits at a time, which resolves all letters and digits and the common
+//! punctuation. For a longer code, it tries each length in turn.
 
-/// Appends the decoded form of `src` to `out`; at most 8/5 of its length.
+/// Decodes `src` and appends the result to `out`. The result is at most 8/5 as long as `src`.
 ///
-/// Errors when the end-of-string symbol appears, or when the padding is longer than seven bits or not all ones.
+/// # Errors
+///
+/// Returns [`HuffmanError`] if `src` contains the end-of-string symbol, or if its padding is longer than
+/// seven bits or is not all ones.
 pub fn decode(src: &[u8], out: &mut Vec<u8>) -> Result<(), HuffmanError> {
     out.reserve(src.len() * 8 / 5 + 1);
-    let mut window = 0u64; // unread bits, left-aligned; only the first `bits` count
+    let mut window = 0u64; // Unread bits, left-aligned. Only the first `bits` bits are valid.
     let mut bits = 0u32;
     let mut rest = src;
     loop {
@@ -31,10 +37,11 @@ pub fn decode(src: &[u8], out: &mut Vec<u8>) -> Result<(), HuffmanError> {
     }
 }
 
-/// Moves whole bytes from `rest` into `window` until at least 56 bits are there or none are left.
+/// Moves bytes from `rest` into `window` until it holds at least 56 bits or `rest` is empty.
 fn refill(window: &mut u64, bits: &mut u32, rest: &mut &[u8]) {
     if let Some(next) = rest.first_chunk::<8>() {
-        // Bits of a byte that fits only in part come again with the next refill, the same.
+        // A byte that fits only partly is not consumed. The next refill ORs the same bits in again, which is
+        // harmless.
         *window |= u64::from_be_bytes(*next) >> *bits;
         let bytes = (63 - *bits) / 8;
         *rest = &rest[bytes as usize..];
@@ -50,9 +57,9 @@ fn refill(window: &mut u64, bits: &mut u32, rest: &mut &[u8]) {
     }
 }
 
-/// Appends the Huffman form of `src` to `out`, padded with ones.
+/// Encodes `src` and appends the result to `out`, padding the last byte with ones.
 pub fn encode(src: &[u8], out: &mut Vec<u8>) {
-    let mut window = 0u64; // pending bits, right-aligned
+    let mut window = 0u64; // Bits not yet written, right-aligned.
     let mut bits = 0u32;
     for &byte in src {
         let length = u32::from(LENGTHS[byte as usize]);
@@ -69,21 +76,22 @@ pub fn encode(src: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Length in bytes of the Huffman form of `src`.
+/// Returns the length in bytes that [`encode`] would produce for `src`.
 pub fn encoded_len(src: &[u8]) -> usize {
     src.iter().map(|&b| LENGTHS[b as usize] as usize).sum::<usize>().div_ceil(8)
 }
 
-/// The bytes are not a valid Huffman string.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The error returned for an invalid Huffman-coded string.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid Huffman string")]
 pub struct HuffmanError;
 
-/// Whether the `bits` leading bits of `window` are legal padding: fewer than eight, all ones.
+/// Returns whether the leading `bits` bits of `window` are valid padding: fewer than eight bits, all ones.
 fn is_padding(window: u64, bits: u32) -> bool {
     bits < 8 && (bits == 0 || window >> (64 - bits) == (1 << bits) - 1)
 }
 
-/// Symbol and length of the code of nine bits or more at the front of `window`.
+/// Decodes a code of nine or more bits at the start of `window`, and returns its symbol and length.
 fn long_code(window: u64) -> (u16, u8) {
     let mut length = SHORT_BITS + 1;
     while length < LENGTH_MAX {
@@ -94,7 +102,7 @@ fn long_code(window: u64) -> (u16, u8) {
         }
         length += 1;
     }
-    // The four codes of the last length fill what is left of the code space, so it is one of them.
+    // The four codes of maximum length fill the rest of the code space, so this must be one of them.
     let rank = ((window >> (64 - LENGTH_MAX)) as u32).wrapping_sub(CANON.first[LENGTH_MAX]) & 3;
     (CANON.symbols[(CANON.offset[LENGTH_MAX] + rank) as usize], LENGTH_MAX as u8)
 }
@@ -113,7 +121,8 @@ const SYMBOL_COUNT: usize = 257;
 const LENGTH_MAX: usize = 30;
 const SHORT_BITS: usize = 8;
 
-/// Codes by length: the first code, how many there are, and where their symbols stand in `symbols`.
+/// The canonical code, indexed by code length: the first code, the number of codes, and the offset of their
+/// symbols in `symbols`.
 struct Canon {
     first: [u32; LENGTH_MAX + 1],
     count: [u32; LENGTH_MAX + 1],
@@ -151,7 +160,8 @@ const fn canon() -> Canon {
     canon
 }
 
-/// What the next eight bits begin with; length 0 when the code is longer.
+/// The symbol whose code starts a given eight-bit sequence. `length` is 0 if the code is longer than eight
+/// bits.
 #[derive(Clone, Copy)]
 struct Short {
     symbol: u16,
@@ -181,7 +191,7 @@ const fn short() -> [Short; 1 << SHORT_BITS] {
     table
 }
 
-/// Code lengths of the 256 bytes and of the end-of-string symbol, in bits.
+/// The code lengths in bits of the 256 byte values and the end-of-string symbol.
 #[rustfmt::skip]
 const LENGTHS: [u8; SYMBOL_COUNT] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28,
@@ -212,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_of_rfc_7541_appendix_c() {
+    fn coding_matches_the_examples_of_rfc_7541_appendix_c() {
         let check = |coded: &str, plain: &str| {
             let mut out = Vec::new();
             decode(&hex(coded), &mut out).unwrap();
@@ -244,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn illegal_padding_and_end_of_string_are_refused() {
+    fn invalid_padding_and_end_of_string_are_rejected() {
         for bad in ["ff", "1ffffffff0", "ffffffff", "ffffffffff", "18", "fffffffc"] {
             assert_eq!(decode(&hex(bad), &mut Vec::new()), Err(HuffmanError), "{bad}");
         }
@@ -252,7 +262,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn round_trip(bytes: Vec<u8>) {
+        fn arbitrary_strings_round_trip(bytes: Vec<u8>) {
             let (mut coded, mut plain) = (Vec::new(), Vec::new());
             encode(&bytes, &mut coded);
             decode(&coded, &mut plain).unwrap();

@@ -1,29 +1,31 @@
-//! The static table (RFC 7541 appendix A), with the class of each name worked out beforehand.
+//! The static table (RFC 7541 appendix A), with the [`FieldName`] of each entry precomputed.
 
 use super::field::FieldName;
 
-/// One predefined field.
+/// An entry of the static table.
 #[derive(Clone, Copy, Debug)]
 pub struct StaticField {
-    /// Class of `text`.
+    /// The class of the header name.
     pub name: FieldName,
-    /// The name.
+    /// The header name.
     pub text: &'static str,
-    /// The value, empty where the table gives only a name.
+    /// The header value, which is empty if the table defines only a name.
     pub value: &'static str,
 }
 
-/// Number of entries; dynamic indexes begin one above.
+/// The number of static entries. Indexes of the dynamic table start at the next number.
 pub const STATIC_COUNT: usize = 61;
 
-/// Entry of a 1-based HPACK index.
+/// Returns the entry at a 1-based HPACK index, or `None` if the index is outside the static table.
 pub fn entry(index: usize) -> Option<&'static StaticField> {
     STATIC.get(index.checked_sub(1)?)
 }
 
-/// Lowest index whose name is `text`, and whether its value equals `value`.
+/// Looks up a header field. Returns `(index, true)` if an entry matches both name and value, and otherwise
+/// `(index, false)` for the first entry with that name.
 pub fn find(text: &str, value: &[u8]) -> Option<(usize, bool)> {
-    // Each answer has two of these, and for a peer that keeps no table they are looked up each time.
+    // The table has no `grpc-` names. Every response has two such headers, and they are looked up each time
+    // if the peer has disabled its dynamic table.
     if text.starts_with("grpc-") {
         return None;
     }
@@ -118,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_by_index_and_by_text() {
+    fn entries_are_found_by_index_and_by_name() {
         assert_eq!(entry(2).unwrap().value, "GET");
         assert_eq!(entry(61).unwrap().text, "www-authenticate");
         assert!(entry(0).is_none() && entry(62).is_none());

@@ -1,27 +1,27 @@
-//! Who may ask: the `Host` header against DNS rebinding, the `Origin` header for browsers.
+//! Access control for HTTP requests: the `Host` allowlist that prevents DNS rebinding, and CORS for browsers.
 
 use super::endpoints::Response;
 use crate::gocompat::quote::quote;
 
-/// Who may ask a client port.
+/// The hosts and origins from which a client port accepts HTTP requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
-    /// `--host-whitelist`: names a `Host` header may hold; empty or with a `*`, any.
+    /// The value of `--host-whitelist`: the allowed `Host` headers. An empty list or a `*` allows any host.
     pub hosts: Vec<String>,
-    /// Whether the port speaks TLS: then any host is allowed.
+    /// Whether the port uses TLS, in which case any host is allowed.
     pub tls: bool,
-    /// `--cors`: origins that browsers may ask from; empty or with a `*`, any.
+    /// The value of `--cors`: the allowed origins. An empty list or a `*` allows any origin.
     pub origins: Vec<String>,
 }
 
 impl Access {
-    /// Refuses a `Host` header that names none of ours.
+    /// Checks the `Host` header against the allowlist. The error is the 421 response to send.
     pub(super) fn check_host(&self, host: &str) -> Result<(), Response> {
         let host = hostname(host);
         if self.tls || allowed(&self.hosts, host) { Ok(()) } else { Err(misdirected(host)) }
     }
 
-    /// The origin to allow, if any.
+    /// Returns the value for `Access-Control-Allow-Origin`, or `None` if `origin` is not allowed.
     pub(super) fn cors(&self, origin: &str) -> Option<String> {
         if allowed(&self.origins, "*") {
             Some("*".into())
@@ -35,7 +35,7 @@ fn allowed(list: &[String], name: &str) -> bool {
     list.is_empty() || list.iter().any(|entry| entry == "*" || entry == name)
 }
 
-/// The host without its port, and an IPv6 address without its brackets if a port follows.
+/// Strips the port from `host`. The brackets of an IPv6 address are stripped only if a port follows.
 fn hostname(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, _)) if name.starts_with('[') && name.ends_with(']') => &name[1..name.len() - 1],
@@ -44,7 +44,8 @@ fn hostname(host: &str) -> &str {
     }
 }
 
-/// The answer to a page of a foreign site that made a browser ask us (CVE-2018-5702).
+/// Builds etcd's response to a request with a disallowed `Host` header, which may be a DNS rebinding attack
+/// (CVE-2018-5702).
 fn misdirected(host: &str) -> Response {
     let host = quote(host.as_bytes());
     let text = format!(
@@ -72,7 +73,7 @@ mod tests {
         for host in ["localhost", "localhost:99", "[::1]:80", "::1"] {
             assert_eq!(access(false).check_host(host), Ok(()), "{host}");
         }
-        // Lengths as recorded from etcd.
+        // The expected body lengths were recorded from etcd.
         for (host, len) in [("evil.com", 370), ("evil.com:80", 370), ("[::1]", 367), ("", 362), (":80", 362)]
         {
             let response = access(false).check_host(host).unwrap_err();
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn origins_are_named_only_if_allowed() {
+    fn cors_header_is_sent_only_for_allowed_origins() {
         let check = |origins: &[&str], origin, expected: Option<&str>| {
             let origins = origins.iter().map(|origin| origin.to_string()).collect();
             let access = Access { origins, ..Access::default() };

@@ -1,4 +1,5 @@
-//! The checks behind `/livez` and `/readyz`, which run all, and report each.
+//! The checks behind `/livez` and `/readyz`. Every selected check runs, even after one has failed, and each
+//! result is reported.
 
 use engine::error::ApiError;
 use engine::request::AlarmKind;
@@ -6,7 +7,8 @@ use engine::request::AlarmKind;
 use super::endpoints::{Probe, Response};
 use crate::gocompat::query;
 
-/// A check of `/livez` or `/readyz`, in the order they run here; etcd's order is random.
+/// One check of `/livez` or `/readyz`. The variants are in the order in which they run; etcd runs them in
+/// random order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Check {
     DataCorruption,
@@ -29,7 +31,7 @@ impl Check {
         }
     }
 
-    /// Runs a check that needs no waiting.
+    /// Runs a synchronous check. The error is the text to show in the response.
     fn run(self, probe: &impl Probe) -> Result<(), String> {
         match self {
             Check::DataCorruption if probe.alarms().contains(&AlarmKind::Corrupt) => {
@@ -38,12 +40,14 @@ impl Check {
             Check::NonLearner if probe.is_learner() => Err("not supported for learner".into()),
             Check::DataCorruption | Check::NonLearner => Ok(()),
             Check::SerializableRead => probe.serializable_read().map_err(|error| error.to_string()),
-            Check::LinearizableRead => unreachable!("a linearizable read is waited for"),
+            Check::LinearizableRead => {
+                unreachable!("the linearizable read check is asynchronous and is completed by the caller")
+            }
         }
     }
 }
 
-/// The checks a path names, whose first part is `kind`.
+/// The checks that a request path selects. `kind` is `livez` or `readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Checks {
     kind: &'static str,
@@ -52,14 +56,14 @@ pub(super) struct Checks {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Which {
-    /// All of a list, but for excluded ones.
+    /// All checks in the list, except those named by an `exclude` query parameter.
     All(&'static [Check]),
-    /// One.
+    /// A single check, as in `/readyz/non_learner`.
     One(Check),
 }
 
 impl Checks {
-    /// The checks of a path, if it names any.
+    /// Returns the checks that `path` selects, or `None` if it is not a health check path.
     pub(super) fn find(path: &str) -> Option<Checks> {
         let (kind, name) = match path.strip_prefix('/')?.split_once('/') {
             Some((kind, name)) => (kind, Some(name)),
@@ -77,7 +81,7 @@ impl Checks {
         Some(Checks { kind, which })
     }
 
-    /// Runs the checks that need no waiting.
+    /// Runs all selected checks except the linearizable read.
     pub(super) fn run(self, query: &str, probe: &impl Probe) -> Outcome {
         let checks: Vec<Check> = match self.which {
             Which::All(list) => list.iter().copied().filter(|check| !is_excluded(*check, query)).collect(),
@@ -99,15 +103,15 @@ fn is_excluded(check: Check, query: &str) -> bool {
     query::values(query, "exclude").any(|excluded| excluded == check.name())
 }
 
-/// What the checks say.
+/// The result of [`Checks::run`].
 pub(super) enum Outcome {
-    /// All ran.
+    /// All selected checks have run.
     Done(Response),
-    /// A linearizable read is left.
+    /// The caller must perform a linearizable read to complete the checks.
     NeedsRead(Rest),
 }
 
-/// An answer that lacks the outcome of a linearizable read.
+/// The results of the checks before and after the linearizable read, which is still pending.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Rest {
     before: Report,
@@ -116,7 +120,7 @@ pub(super) struct Rest {
 }
 
 impl Rest {
-    /// Finishes the answer, now that the read succeeded or failed.
+    /// Builds the response from the stored results and the result of the linearizable read.
     pub(super) fn resume(self, read: Result<(), ApiError>, probe: &impl Probe) -> Response {
         let Rest { before: mut report, after, verbose } = self;
         report.add(Check::LinearizableRead, read.map_err(|error| error.to_string()), probe);
@@ -126,7 +130,7 @@ impl Rest {
     }
 }
 
-/// Outcome of some checks.
+/// The results of a sequence of checks, one line for each.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Report {
     kind: &'static str,

@@ -1,19 +1,23 @@
-//! Health, version and metrics: what is asked and what is answered, without a socket.
+//! The health, version and metrics endpoints, as functions from a request to a response that do no I/O.
 //!
-//! Texts, codes and headers are those of etcd 3.6 (`server/etcdserver/api/etcdhttp`, `server/embed/serve.go`), recorded
-//! from a running server. What is left out: the redirect Go's router gives for unclean paths, and everything below
-//! `/v3/`.
+//! The bodies, status codes and headers were recorded from etcd 3.6 (see `server/etcdserver/api/etcdhttp` and
+//! `server/embed/serve.go` in its source). Unlike Go's router, this one does not redirect non-canonical
+//! paths. Paths under `/v3/` are handled by [`super::gateway`].
 //!
-//! | path | what it tells |
+//! | Path | Meaning |
 //! |---|---|
-//! | `/health` | no alarm, a leader, a linearizable read; alarms and the last two can be left out |
-//! | `/livez` | this member answers reads from its own state |
-//! | `/readyz` | it also answers linearizable reads, is no learner, and no CORRUPT alarm is active |
-//! | `/livez/<check>`, `/readyz/<check>` | one of these checks |
-//! | `/version`, `/metrics`, `/debug/vars` | as named |
+//! | `/health` | No alarm is active, there is a leader, and a linearizable read succeeds. |
+//! | `/livez` | The member can serve serializable reads. |
+//! | `/readyz` | It also serves linearizable reads, is not a learner, and there is no CORRUPT alarm. |
+//! | `/livez/<check>`, `/readyz/<check>` | One of the individual checks passes. |
+//! | `/version`, `/metrics`, `/debug/vars` | Versions, Prometheus metrics and debug variables. |
 //!
-//! A linearizable read takes a while, so an answer that needs one comes in two steps: `Reply::NeedsRead`, and
-//! `Pending::resume` with how the read went.
+//! For `/health`, `?exclude=<alarm>` ignores an alarm, and `?serializable=true` replaces the last two
+//! conditions with a serializable read.
+//!
+//! A linearizable read is asynchronous, so a response that needs one is built in two steps. [`Port::respond`]
+//! returns [`Reply::NeedsRead`], and the caller performs the read and passes its result to
+//! [`PendingResponse::resume`].
 
 use std::borrow::Cow;
 
@@ -27,80 +31,85 @@ use super::peer;
 use crate::gocompat::query;
 use crate::grpc::Page;
 
-/// What the answers are made from.
+/// Provides the server state that the endpoints report.
 pub trait Probe {
-    /// Kinds of the active alarms of all members, in ascending order of member.
+    /// Returns the active alarms of all members, ordered by member ID.
     fn alarms(&self) -> Vec<AlarmKind>;
 
-    /// Whether this member knows a leader.
+    /// Returns whether this member knows the current leader.
     fn has_leader(&self) -> bool;
 
-    /// Whether this member is a learner.
+    /// Returns whether this member is a learner.
     fn is_learner(&self) -> bool;
 
-    /// Whether a read from this member's own state works.
+    /// Checks that this member can serve a read from its local state.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error that a serializable read would fail with.
     fn serializable_read(&self) -> Result<(), ApiError>;
 
-    /// For `/version`.
+    /// Returns the versions to report at `/version`.
     fn versions(&self) -> Versions;
 
-    /// For `/members`.
+    /// Returns the cluster ID and the members to report at `/members`.
     fn cluster(&self) -> Cluster;
 
-    /// The page of `/metrics`, in Prometheus' text format 0.0.4.
+    /// Returns the body of `/metrics`, in the Prometheus text format 0.0.4.
     fn metrics(&self) -> String;
 
-    /// The JSON object of `/debug/vars`.
+    /// Returns the JSON body of `/debug/vars`.
     fn debug_vars(&self) -> String;
 
-    /// Hears of each check of `/livez` or `/readyz` that ran, by the path's name, its own, and whether it passed.
+    /// Called after each check of `/livez` or `/readyz`, with the endpoint (`livez` or `readyz`), the name of
+    /// the check, and whether it passed.
     fn on_checked(&self, _kind: &'static str, _name: &'static str, _passed: bool) {}
 }
 
-/// The versions `/version` shows.
+/// The versions that `/version` reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versions {
-    /// The etcd version this server answers as: `3.6.16`.
+    /// The etcd version that this server reports as its own, such as `3.6.16`.
     pub server: String,
-    /// The cluster's version, once decided: `3.6.0`.
+    /// The cluster version, such as `3.6.0`, or `None` if it has not been decided yet.
     pub cluster: Option<String>,
-    /// Version of the stored data, once known: `3.6.0`.
+    /// The storage version, such as `3.6.0`, or `None` if it is not known yet.
     pub storage: Option<String>,
 }
 
-/// The cluster as its members know it.
+/// This member's view of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
-    /// Its id.
+    /// The cluster ID.
     pub id: u64,
-    /// Who belongs to it, in ascending order of id.
+    /// The members, ordered by ID.
     pub members: Vec<Member>,
 }
 
-/// What a listener serves.
+/// The role of a listener, which determines the endpoints that it serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// All that clients want, or a part of it, to those who may ask.
+    /// A client port, with its access policy and the kinds of traffic that it accepts.
     Client(Access, Traffic),
-    /// Health and metrics alone (`--listen-metrics-urls`).
+    /// A port from `--listen-metrics-urls`, which serves only health checks and metrics.
     Metrics,
-    /// What other members' port says to whoever is none.
+    /// A peer port, which serves the endpoints in [`peer`].
     Peer,
 }
 
-/// What of it clients find on a port of theirs.
+/// The kinds of traffic that a client port accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
-    /// gRPC and pages.
+    /// Both gRPC and plain HTTP.
     Both,
-    /// gRPC alone, when pages have URLs of their own.
+    /// Only gRPC, because plain HTTP has separate listeners.
     Calls,
-    /// Pages alone (`--listen-client-http-urls`).
+    /// Only plain HTTP, on a port from `--listen-client-http-urls`.
     Pages,
 }
 
 impl Traffic {
-    /// As etcd's log has it.
+    /// Returns the name that etcd's log uses for this kind of traffic.
     pub fn label(self) -> &'static str {
         match self {
             Traffic::Both => "grpc+http",
@@ -110,50 +119,50 @@ impl Traffic {
     }
 }
 
-/// The parts of a request that matter.
+/// The parts of an HTTP request that the endpoints use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request<'a> {
-    /// `GET`, …
+    /// The request method, such as `GET`.
     pub method: &'a str,
-    /// Path without the query.
+    /// The path, without the query string.
     pub path: &'a str,
-    /// What follows the `?`, or nothing.
+    /// The query string without the `?`, or an empty string.
     pub query: &'a str,
-    /// The `Host` header, or nothing.
+    /// The `Host` header, or an empty string.
     pub host: &'a str,
-    /// The `Origin` header, or nothing.
+    /// The `Origin` header, or an empty string.
     pub origin: &'a str,
 }
 
 impl<'a> Request<'a> {
-    /// What was asked for over HTTP/2.
+    /// Borrows the relevant parts of a request that arrived over HTTP/2.
     pub fn of(page: &'a Page) -> Request<'a> {
         let (path, query) = page.target.split_once('?').unwrap_or((&page.target, ""));
         Request { method: &page.method, path, query, host: &page.host, origin: &page.origin }
     }
 }
 
-/// A finished answer. A body is present for `HEAD` too; the connection leaves it out.
+/// A complete HTTP response. It has a body even for a `HEAD` request; the connection omits it when sending.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// The status code.
+    /// The HTTP status code.
     pub status: u16,
-    /// Header lines, without `Date` and `Content-Length`. Names in lower case, as HTTP/2 has them.
+    /// The headers other than `Date` and `Content-Length`. Names are lowercase, as HTTP/2 requires.
     pub headers: Vec<(&'static str, Cow<'static, str>)>,
-    /// The body.
+    /// The response body.
     pub body: String,
 }
 
-/// An answer, or what it waits for.
+/// The result of [`Port::respond`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The answer.
+    /// The response is ready.
     Done(Response),
-    /// A linearizable read must be done first.
+    /// The caller must perform a linearizable read and then call [`PendingResponse::resume`].
     NeedsRead(Pending),
 }
 
-/// An answer that waits for a linearizable read.
+/// A response that is waiting for the result of a linearizable read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pending {
     cors: Option<String>,
@@ -170,7 +179,7 @@ const PLAIN: &str = "text/plain; charset=utf-8";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
 impl Port {
-    /// Answers a request.
+    /// Handles a request received on this port. On a client port, it also applies the access policy.
     pub fn respond(&self, request: &Request<'_>, probe: &impl Probe) -> Reply {
         let access = match self {
             Port::Client(access, _) => access,
@@ -258,13 +267,13 @@ fn health_after_read(read: Result<(), ApiError>) -> Response {
     }
 }
 
-/// `reason` needs no escapes in JSON: it is one of ours.
+/// Builds the 503 response of `/health`. `reason` is generated by the server and needs no JSON escaping.
 fn unhealthy(reason: &str) -> Response {
     Response::text(503, &format!(r#"{{"health":"false","reason":"{reason}"}}"#))
 }
 
 impl Pending {
-    /// Finishes the answer, now that the read succeeded or failed.
+    /// Builds the response from the result of the linearizable read.
     pub fn resume(self, read: Result<(), ApiError>, probe: &impl Probe) -> Response {
         let response = match self.then {
             Then::Health => health_after_read(read),
@@ -279,7 +288,7 @@ impl Response {
         Response { status, headers: Vec::new(), body }
     }
 
-    /// Plain text and a line end, with the headers of Go's `http.Error`.
+    /// Builds a plain-text response with a trailing newline and the same headers as Go's `http.Error`.
     pub(super) fn text(status: u16, text: &str) -> Response {
         Response::new(status, format!("{text}\n"))
             .with("content-type", PLAIN)
@@ -303,7 +312,7 @@ impl Response {
 pub(super) mod tests {
     use super::*;
 
-    /// A healthy single member, unless changed.
+    /// A [`Probe`] with fixed values. The default describes a healthy member.
     #[derive(Clone, Debug)]
     pub struct Fixed {
         pub alarms: Vec<AlarmKind>,
@@ -365,7 +374,8 @@ pub(super) mod tests {
         Request { method, path, query, host: "localhost:2379", origin: "" }
     }
 
-    /// The answer, and whether it took a read, which ends with `read`.
+    /// Completes `reply`, using `read` as the result of any linearizable read. Also returns whether a read
+    /// was needed.
     fn finish(reply: Reply, read: Result<(), ApiError>) -> (Response, bool) {
         match reply {
             Reply::Done(response) => (response, false),
@@ -383,7 +393,7 @@ pub(super) mod tests {
     const HEALTHY: &str = r#"{"health":"true","reason":""}"#;
 
     #[test]
-    fn a_healthy_member() {
+    fn healthy_member_passes_all_checks() {
         let check = |target: &str, status: u16, body: &str, reads: bool| {
             let reply = client().respond(&request("GET", target), &Fixed::default());
             let (response, read) = finish(reply, Ok(()));
@@ -436,7 +446,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_unhealthy_member() {
+    fn unhealthy_member_reports_the_failing_check() {
         let check = |probe: &Fixed, read: Result<(), ApiError>, target: &str, status: u16, body: &str| {
             let (response, _) = finish(client().respond(&request("GET", target), probe), read);
             assert_eq!((response.status, response.body.as_str()), (status, body), "{target} {probe:?}");
@@ -497,7 +507,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn methods_and_headers() {
+    fn allowed_methods_and_response_headers_match_etcd() {
         let check =
             |port: &Port, method: &str, target: &str, status: u16, body: &str, headers: &[(&str, &str)]| {
                 let (response, _) = finish(port.respond(&request(method, target), &Fixed::default()), Ok(()));

@@ -1,4 +1,5 @@
-//! Transports for `hyper`: any stream of the `futures` traits (glommio's are), and one whose beginning was read before.
+//! Stream adapters for `hyper`. [`Stream`] adapts a `futures` stream, such as glommio's, to hyper's I/O
+//! traits. [`Rewind`] replays bytes that were read to detect the protocol.
 
 use std::io;
 use std::pin::Pin;
@@ -8,10 +9,10 @@ use bytes::{Buf, Bytes};
 use futures_io::{AsyncRead, AsyncWrite};
 use hyper::rt::{Read, ReadBufCursor, Write};
 
-/// Bytes read from a stream at a time; requests here are small.
+/// Maximum number of bytes per read. Most HTTP requests to this server are small.
 const READ_LEN: usize = 4096;
 
-/// A stream of the `futures` traits.
+/// Implements hyper's I/O traits for a stream that implements `AsyncRead` and `AsyncWrite`.
 #[derive(Debug)]
 pub struct Stream<S>(pub S);
 
@@ -21,7 +22,8 @@ impl<S: AsyncRead + Unpin> Read for Stream<S> {
         context: &mut Context<'_>,
         mut buffer: ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
-        // The cursor lends memory that may be uninitialised; a copy costs less than an unsafe block explains.
+        // Reading directly into the cursor would need `unsafe`, because its memory may be uninitialized. The
+        // extra copy is cheap.
         let mut chunk = [0; READ_LEN];
         let room = buffer.remaining().min(READ_LEN);
         let len = ready!(Pin::new(&mut self.0).poll_read(context, &mut chunk[..room]))?;
@@ -48,7 +50,8 @@ impl<S: AsyncWrite + Unpin> Write for Stream<S> {
     }
 }
 
-/// A transport of which some bytes were read already, to see what it speaks; they are read again first.
+/// A stream that first returns bytes which were already read from it, and then continues with the stream
+/// itself.
 #[derive(Debug)]
 pub struct Rewind<I> {
     head: Bytes,
@@ -56,7 +59,7 @@ pub struct Rewind<I> {
 }
 
 impl<I> Rewind<I> {
-    /// `head` was read from `io`.
+    /// Wraps `io` so that reads return `head` first.
     pub fn new(head: Bytes, io: I) -> Rewind<I> {
         Rewind { head, io }
     }

@@ -1,28 +1,19 @@
-//! What is not gRPC on the client port, all of the metrics port, and strangers on the peer port: HTTP/1.1.
+//! Plain HTTP: the non-gRPC endpoints of the client port, the metrics port, and the HTTP endpoints of the
+//! peer port.
+//!
+//! [`sniff`] detects which protocol a new connection uses. [`serve`] runs an HTTP/1.1 connection on `hyper`,
+//! with the stream adapters in [`io`] and the time limits in [`timeouts`]. Requests that arrive over HTTP/2
+//! are collected by [`crate::grpc::http`] and use the same handlers.
+//!
+//! The handlers are [`endpoints`] for health, version and metrics, [`gateway`] for the JSON API under `/v3/`,
+//! and [`peer`] for the peer port. [`access`] checks the `Host` and `Origin` headers on the client port.
 
-// What a connection speaks, from its first bytes.
-pub mod sniff;
-
-// How long each step may take.
-pub mod timeouts;
-
-// Who may ask.
 pub mod access;
-
-// The checks behind `/livez` and `/readyz`.
 mod checks;
-
-// Health, version and metrics: what is asked and what is answered, without a socket.
 pub mod endpoints;
-
-// JSON for who speaks no gRPC.
 pub mod gateway;
-
-// The peer port's part of it.
-pub mod peer;
-
-// Transports for `hyper`.
 pub mod io;
-
-// A connection, by `hyper`.
+pub mod peer;
 pub mod serve;
+pub mod sniff;
+pub mod timeouts;

@@ -1,31 +1,36 @@
-//! What the peer port says to whoever speaks HTTP there: tools, a member that wants to join, and etcd.
+//! The HTTP endpoints of the peer port. They are used by tools, by members that are joining the cluster, and
+//! by etcd members that connect by mistake.
 //!
-//! Members themselves speak another way (`crate::peer`). Paths, headers and texts are those of etcd 3.6
-//! (`server/etcdserver/api/etcdhttp/peer.go`), recorded from a running server.
+//! Kontiki members exchange Raft messages over their own protocol ([`crate::peer`]), not over HTTP. The
+//! paths, headers and bodies here were recorded from etcd 3.6 (see `server/etcdserver/api/etcdhttp/peer.go`
+//! in its source).
 //!
-//! | path | what it tells |
+//! | Path | Response |
 //! |---|---|
-//! | `/members` | who belongs to the cluster, and in a header its id: what a joining member goes by |
-//! | `/version` | as on the client port |
-//! | `/downgrade/enabled` | to an etcd that wants to join, that the cluster is not about to change its version |
-//! | `/raft`, and all below | to a member of etcd, that it cannot belong to this cluster |
+//! | `/members` | The members, with the cluster ID in a header. A joining member bootstraps from this. |
+//! | `/version` | The same as on the client port. |
+//! | `/downgrade/enabled` | `false`. An etcd member requests this before it joins. |
+//! | `/raft` and below | An error that tells an etcd member that it is incompatible with this cluster. |
 //!
-//! What members of one etcd cluster ask each other (`/members/promote`, `/members/hashkv`, `/leases`) nobody can ask here.
-//! A joining member must find out that it asks one of its own kind, and etcd's answers look the same: [`SERVER`] tells.
+//! The endpoints that etcd members use only among themselves (`/members/promote`, `/members/hashkv` and
+//! `/leases`) do not exist. Because the responses otherwise look like etcd's, a joining member relies on the
+//! [`SERVER`] header to recognize a Kontiki cluster.
 
 use engine::types::Member;
 use serde::Serialize;
 
 use super::endpoints::{Probe, Request, Response, method_not_allowed, version};
 
-/// Begins the header `Server` of every answer.
+/// The value of the `Server` header in every response on the peer port.
 pub const SERVER: &str = "Kontiki";
 
-/// What an etcd says to another one that it cannot work with, and the only such answer that it warns of in its log: "request
-/// sent was ignored by remote peer due to server version incompatibility". Other words it keeps to itself.
+/// The body with which etcd rejects a peer of an incompatible version.
+///
+/// It is the only rejection that the rejected etcd logs as a warning: "request sent was ignored by remote
+/// peer due to server version incompatibility".
 const REFUSAL: &str = "incompatible version";
 
-/// A member as etcd writes it, in this order and without what is not set.
+/// The JSON form of a member, with etcd's field order and with unset fields omitted.
 #[derive(Serialize)]
 struct Row<'a> {
     id: u64,
@@ -62,20 +67,20 @@ pub(super) fn respond(request: &Request<'_>, probe: &impl Probe) -> Response {
 fn members(probe: &impl Probe) -> Response {
     let cluster = probe.cluster();
     let rows: Vec<Row<'_>> = cluster.members.iter().map(Row::from).collect();
-    let body = serde_json::to_string(&rows).expect("numbers and texts can be written");
+    let body = serde_json::to_string(&rows).expect("integers and strings always serialize to JSON");
     Response::new(200, body + "\n")
         .with("content-type", "application/json")
         .with("x-etcd-cluster-id", format!("{:x}", cluster.id))
 }
 
-/// Downgrades are not built, so none is under way.
+/// Reports that no downgrade is in progress. Kontiki does not support downgrades.
 fn downgrade_enabled(probe: &impl Probe) -> Response {
     Response::new(200, "false".to_owned())
         .with("content-type", "text/plain")
         .with("x-etcd-cluster-id", format!("{:x}", probe.cluster().id))
 }
 
-/// 412 is what etcd reads the reason of, and only if it is told a version.
+/// Rejects an etcd member. etcd reads the reason only from a 412 response that has a version header.
 fn refuse(probe: &impl Probe) -> Response {
     Response::text(412, REFUSAL)
         .with("x-etcd-cluster-id", format!("{:x}", probe.cluster().id))
@@ -92,13 +97,13 @@ mod tests {
         let request = Request { method, path, query: "", host: "10.0.0.1:2380", origin: "" };
         match Port::Peer.respond(&request, &Fixed::default()) {
             Reply::Done(response) => response,
-            Reply::NeedsRead(_) => panic!("{path} needs no read"),
+            Reply::NeedsRead(_) => panic!("{path} must not need a linearizable read"),
         }
     }
 
-    /// Recorded from etcd 3.6.16, but for the last header.
+    /// The expected response was recorded from etcd 3.6.16, except for the `Server` header.
     #[test]
-    fn members_are_told_as_etcd_tells_them() {
+    fn members_response_matches_etcd() {
         let response = ask("GET", "/members");
         let body = r#"[{"id":10501334649042878790,"peerURLs":["http://127.0.0.1:2380"],"name":"a","clientURLs":["http://127.0.0.1:2379"]},{"id":10501334649042878791,"peerURLs":["http://127.0.0.1:2390"],"isLearner":true}]"#;
         assert_eq!((response.status, response.body), (200, format!("{body}\n")));
@@ -108,9 +113,10 @@ mod tests {
         assert_eq!(headers, expected);
     }
 
-    /// Recorded from etcd 3.6.16, but for the last header. One that joins warns of any other answer.
+    /// The expected response was recorded from etcd 3.6.16, except for the `Server` header. A joining etcd
+    /// logs a warning for any other response.
     #[test]
-    fn no_downgrade_is_under_way() {
+    fn downgrade_is_reported_as_disabled() {
         let response = ask("GET", "/downgrade/enabled");
         assert_eq!((response.status, response.body.as_str()), (200, "false"));
         let headers: Vec<_> = response.headers.iter().map(|(name, value)| (*name, value.as_ref())).collect();
@@ -122,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn an_etcd_is_refused_with_the_reason() {
+    fn etcd_raft_requests_are_rejected_as_incompatible() {
         for path in ["/raft", "/raft/stream/msgapp/8e9e05c52164694d", "/raft/snapshot", "/raft/probing"] {
             let response = ask("POST", path);
             assert_eq!((response.status, response.body), (412, format!("{REFUSAL}\n")), "{path}");
@@ -131,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_else_is_there() {
+    fn other_paths_and_methods_are_rejected() {
         assert!(ask("GET", "/version").body.starts_with(r#"{"etcdserver":"3.6.16""#));
         for path in ["/members", "/version"] {
             assert_eq!(ask("POST", path).status, 405);

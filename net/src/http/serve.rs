@@ -1,7 +1,8 @@
-//! A connection to the endpoints, by `hyper`.
+//! Serves an HTTP/1.1 connection with `hyper`, and routes each request to the JSON gateway or to the other
+//! endpoints. The routing functions are also used for requests that arrive over HTTP/2.
 //!
-//! Runs on any transport that implements `hyper`'s IO traits and on one thread: nothing needs to be `Send`. Timeouts
-//! are the caller's, who owns the clock.
+//! A connection can use any stream that implements hyper's I/O traits. It stays on one thread, so nothing
+//! needs to be `Send`. The caller enforces timeouts (see [`super::timeouts`]), because it owns the clock.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -21,42 +22,52 @@ use super::endpoints::{Port, Probe, Reply, Request, Response};
 use super::gateway::{self, Answer, Host, Lines};
 use crate::grpc::{Page, Status};
 
-/// A head of a request that is not complete after so many bytes is answered 431.
+/// Maximum size of the request line and headers, in bytes. A larger request gets a 431 response.
 pub const HEAD_LEN_MAX: usize = 64 << 10;
 
-/// A [`Probe`] that can also wait for a read, and has the JSON gateway.
+/// The server behind the HTTP endpoints. It extends [`Probe`] with linearizable reads and the JSON gateway.
 pub trait Node: Probe {
-    /// What the gateway runs in.
+    /// The environment in which the JSON gateway runs.
     type Host: Host;
 
-    /// Does a linearizable read, within the server's own time limit.
+    /// Performs a linearizable read, subject to the server's request timeout.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the read, such as a timeout or a leader change.
     fn linearizable_read(&self) -> impl Future<Output = Result<(), ApiError>>;
 
-    /// Hears of every answer, for the numbers of health checks.
+    /// Called for every response outside the JSON gateway, to update the health check metrics.
     fn on_answered(&self, _path: &str, _status: u16) {}
 
-    /// How long a request to the JSON gateway may be, if there is one.
+    /// Returns the maximum body size of a gateway request in bytes, or `None` if the gateway is disabled.
     fn gateway_len_max(&self) -> Option<usize>;
 
-    /// That of the gateway.
+    /// Returns a handle to the environment of the JSON gateway.
     fn host(&self) -> Self::Host;
 }
 
-/// How far a connection has come.
+/// The progress of a request, which [`serve`] reports so that the caller can apply the right timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The head of a request is complete.
+    /// The request line and headers have arrived.
     Request,
-    /// Its body is being read.
+    /// The request body is being read.
     Body,
-    /// All of it is here, and it waits for a call, which may be one that waits for a lock.
+    /// The request is complete and is waiting for its gRPC call, which may block indefinitely, for example on
+    /// a lock.
     Call,
-    /// It is answered line by line, for as long as there is something to tell.
+    /// A streamed JSON response is being sent. It lasts as long as the call does.
     Lines,
 }
 
-/// Serves one connection until it closes: a peer that hangs up gets no answer, and what was done for it ends. Errors are the
-/// peer's or the transport's.
+/// Serves one connection until it closes, and reports the progress of each request to `on_phase`.
+///
+/// If the client disconnects, its request is cancelled and gets no response.
+///
+/// # Errors
+///
+/// Returns an error if a request is malformed or the stream fails.
 pub async fn serve<I, N>(io: I, port: &Port, node: &N, on_step: impl Fn(Step)) -> Result<(), hyper::Error>
 where
     I: Read + Write + Unpin,
@@ -90,7 +101,7 @@ async fn respond<N: Node>(
         method: head.method.as_str(),
         path: head.uri.path(),
         query: head.uri.query().unwrap_or_default(),
-        // An absolute URI in the request line counts more than the header.
+        // An absolute URI in the request line takes precedence over the `Host` header.
         host: head.uri.authority().map(|host| host.as_str()).or_else(|| header(HOST)).unwrap_or_default(),
         origin: header(ORIGIN).unwrap_or_default(),
     };
@@ -113,7 +124,8 @@ async fn respond<N: Node>(
     }
 }
 
-/// Who may ask, and how much, if this is for the JSON gateway and there is one.
+/// Returns the access policy and the body size limit if the gateway is enabled and should handle this
+/// request.
 fn gateway_of<'a>(
     request: &Request<'_>,
     port: &'a Port,
@@ -124,7 +136,7 @@ fn gateway_of<'a>(
     Some((access, len_max.filter(|_| is_gateways)?))
 }
 
-/// Answers a request for the JSON gateway, whatever it came by.
+/// Applies the access policy to a gateway request and runs it. Used for both HTTP/1.1 and HTTP/2.
 async fn call<'a, H: Host>(
     asked: &Request<'_>,
     access: &Access,
@@ -136,15 +148,17 @@ async fn call<'a, H: Host>(
         return Answer::Whole(response);
     }
     let cors = access.cors(asked.origin);
-    let path = gateway::path_of(asked.path).expect("it is the gateway's");
+    let path = gateway::path_of(asked.path).expect("the caller checked that this is a gateway path");
     match gateway::answer(asked.method, path, header, body, host).await {
         Answer::Whole(response) => Answer::Whole(response.with_cors(cors)),
         Answer::Lines(head, lines) => Answer::Lines(head.with_cors(cors), lines),
     }
 }
 
-/// Answers a request over HTTP/2, with the body that came with it, if it is for the JSON gateway. That takes `len_max`
-/// bytes, if there is one.
+/// Handles a gateway request that arrived over HTTP/2. `len_max` is the maximum body size in bytes.
+///
+/// Returns `None` if the request is not for the gateway, or if `len_max` is `None` because the gateway is
+/// disabled.
 pub async fn call_by_page<H: Host>(
     page: &Page,
     body: Vec<u8>,
@@ -161,7 +175,8 @@ pub async fn call_by_page<H: Host>(
     Some(call(&asked, access, header, async { gateway::checked(body, len_max) }, host).await)
 }
 
-/// Answers any other request, whatever it came by.
+/// Handles a request that is not for the gateway, performing a linearizable read if the endpoint needs one.
+/// Used for both HTTP/1.1 and HTTP/2.
 pub async fn answer(request: &Request<'_>, port: &Port, node: &impl Node) -> Response {
     let response = match port.respond(request, node) {
         Reply::Done(response) => response,
@@ -176,15 +191,16 @@ fn message<H: Host>(response: Response) -> hyper::Response<Answered<H>> {
     for (name, value) in response.headers {
         builder = builder.header(name, &*value);
     }
-    // The one value from outside is the origin, which equals an entry of `--cors` or is `*`.
-    builder.body(Answered::Whole(Bytes::from(response.body))).expect("header lines are our own")
+    // The only header value that comes from the request is the origin, and it is echoed only if it equals an
+    // entry of `--cors`.
+    builder.body(Answered::Whole(Bytes::from(response.body))).expect("response headers are always valid")
 }
 
-/// The body of an answer.
+/// A response body in the form that `hyper` needs.
 enum Answered<H: Host> {
-    /// All of it is there.
+    /// A body that is available in full.
     Whole(Bytes),
-    /// It comes line by line.
+    /// A streamed JSON response, sent one line at a time.
     Lines(Box<Lines<H>>),
 }
 
@@ -227,7 +243,8 @@ mod tests {
     use std::pin::pin;
     use std::task::Waker;
 
-    /// A peer that sends all it has to say, and hangs up when it was asked for more so many times.
+    /// A client that sends fixed bytes, returns `Pending` for `pending_reads` further reads, and then closes
+    /// the connection.
     pub struct Peer<'a> {
         sends: &'a [u8],
         received: Vec<u8>,
@@ -266,7 +283,7 @@ mod tests {
         }
     }
 
-    /// There is no gateway.
+    /// A placeholder host for tests that run without the gateway.
     #[derive(Clone)]
     pub struct Nowhere;
 
@@ -274,7 +291,7 @@ mod tests {
         type Connection = Peer<'static>;
 
         fn connect(&self) -> io::Result<Peer<'static>> {
-            unreachable!("there is no gateway")
+            unreachable!("the gateway is disabled in these tests")
         }
 
         async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -282,7 +299,7 @@ mod tests {
         }
     }
 
-    /// Reads wait once and then fail, as one does that a new leader interrupts.
+    /// A linearizable read yields once and then fails as if the leader had changed.
     impl Node for Fixed {
         type Host = Nowhere;
 
@@ -295,17 +312,18 @@ mod tests {
         }
 
         async fn linearizable_read(&self) -> Result<(), ApiError> {
-            let mut asked = false;
+            let mut has_yielded = false;
             std::future::poll_fn(|context| {
                 context.waker().wake_by_ref();
-                if std::mem::replace(&mut asked, true) { Poll::Ready(()) } else { Poll::Pending }
+                if std::mem::replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;
             Err(ApiError::LeaderChanged)
         }
     }
 
-    /// What the server says to `head` and then `rest`, without the `Date` lines.
+    /// Sends `head` as already-read bytes and `rest` through the stream. Returns the server's output without
+    /// `Date` headers.
     fn exchange(head: &str, rest: &str) -> String {
         let mut peer = Peer { sends: rest.as_bytes(), received: Vec::new(), patience: 50 };
         let port = Port::Client(Access::default(), Traffic::Both);
@@ -322,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_split_between_head_and_rest_are_answered() {
+    fn request_split_between_replayed_and_new_bytes_is_served() {
         let get = "GET /livez?verbose HTTP/1.1\r\nHost: a\r\n\r\n";
         for at in 1..get.len() {
             let answer = exchange(&get[..at], &get[at..]);
@@ -333,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn one_connection_takes_many_requests_and_waits_for_reads() {
+    fn connection_serves_pipelined_requests_and_waits_for_reads() {
         let many = [
             "GET /health HTTP/1.1\r\nHost: a\r\n\r\n",
             "HEAD /version HTTP/1.1\r\nHost: a\r\n\r\n",
@@ -348,12 +366,12 @@ mod tests {
         assert_eq!(
             answer.matches("Method Not Allowed\n").count(),
             0,
-            "an answer to HEAD has no body: {answer}"
+            "a response to HEAD must have no body: {answer}"
         );
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_and_oversized_requests_are_rejected() {
         assert!(exchange("nonsense\r\n\r\n", "").starts_with("HTTP/1.1 400 Bad Request"));
         let long = format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(2 * HEAD_LEN_MAX));
         let answer = exchange(&long, "");

@@ -1,32 +1,34 @@
-//! What a connection speaks, from its first bytes: the client port serves HTTP/2 and HTTP/1 side by side, the peer port
-//! members and HTTP/1.
+//! Detects the protocol of a connection from its first bytes. The client port serves both HTTP/2 and HTTP/1,
+//! and the peer port serves both the peer protocol and HTTP/1.
 //!
-//! The rule is that of etcd's multiplexer (`soheilhy/cmux`, `HTTP1` and `HTTP2`): the HTTP/2 preface, or a request
-//! line of HTTP/1 within [`LINE_LEN_MAX`] bytes; whoever says anything else is not answered. Unlike there, a byte that
-//! no request line has (a TLS greeting on a plain port) decides at once, so that its sender need not wait.
+//! The rules follow etcd's multiplexer (the `HTTP1` and `HTTP2` matchers of `soheilhy/cmux`). A connection
+//! must start with the HTTP/2 preface, or with an HTTP/1 request line of at most [`LINE_LEN_MAX`] bytes.
+//! Otherwise it is closed without a response. In addition, a byte that cannot occur in a request line decides
+//! immediately, so a TLS client that connects to a plaintext port does not have to wait.
 
 use crate::h2::frame::PREFACE;
 use crate::peer::hello::MAGIC;
 
-/// Longest request line by which HTTP/1 is recognised.
+/// Maximum length of an HTTP/1 request line, in bytes.
 pub const LINE_LEN_MAX: usize = 4096;
 
-/// What the bytes so far say.
+/// The protocol that the first bytes of a connection indicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// Too little yet.
+    /// More bytes are needed to decide.
     Open,
-    /// HTTP/2, by its preface.
+    /// The connection starts with the HTTP/2 preface.
     Http2,
-    /// HTTP/1, by its request line.
+    /// The connection starts with an HTTP/1 request line.
     Http1,
-    /// Another member.
+    /// The connection starts with the magic bytes of the peer protocol.
     Member,
-    /// Neither; the connection is closed.
+    /// The protocol is not supported, and the connection should be closed.
     Unknown,
 }
 
-/// Judges the first bytes of a connection.
+/// Classifies a connection by `head`, the bytes received so far. Once the result is not
+/// [`Protocol::Undecided`], more bytes do not change it.
 pub fn sniff(head: &[u8]) -> Protocol {
     for (first, protocol) in [(&PREFACE[..], Protocol::Http2), (&MAGIC, Protocol::Member)] {
         let common = head.len().min(first.len());
@@ -44,7 +46,7 @@ pub fn sniff(head: &[u8]) -> Protocol {
     }
 }
 
-/// Whether a line reads `METHOD TARGET HTTP/1.x`.
+/// Returns whether `line` has the form `METHOD TARGET HTTP/1.x`.
 fn is_request_line(line: &[u8]) -> bool {
     let version = line.splitn(3, |byte| *byte == b' ').nth(2);
     version
@@ -52,7 +54,7 @@ fn is_request_line(line: &[u8]) -> bool {
         .is_some_and(|minor| matches!(minor, [digit] if digit.is_ascii_digit()))
 }
 
-/// Bytes that no request line has.
+/// Returns whether `byte` is a control character that cannot occur in a request line.
 fn is_foreign(byte: &u8) -> bool {
     *byte < b' ' && *byte != b'\r'
 }
@@ -62,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_bytes_decide() {
+    fn protocol_is_detected_from_the_first_bytes() {
         let check =
             |head: &[u8], expected: Protocol| assert_eq!(sniff(head), expected, "{}", head.escape_ascii());
         for len in 0..PREFACE.len() {
@@ -88,7 +90,7 @@ mod tests {
             b"GET / HTTP/1.10\r\n",
             b"GET /\r\n",
             b"\r\nGET / HTTP/1.1\r\n",
-            // A TLS client greets a plain port.
+            // The start of a TLS ClientHello.
             b"\x16\x03\x01\x02\x00\x01",
         ] {
             check(other, Protocol::Unknown);
@@ -96,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_without_end_is_given_up() {
+    fn overlong_request_line_is_rejected() {
         let line = [b'a'; LINE_LEN_MAX + 1];
         assert_eq!(sniff(&line[..LINE_LEN_MAX - 1]), Protocol::Open);
         assert_eq!(sniff(&line[..LINE_LEN_MAX]), Protocol::Unknown);
@@ -106,7 +108,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn more_bytes_change_no_verdict(
+        fn more_bytes_never_change_a_decision(
             head in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..40),
             line in "(GET|PRI)? ?[*/a]{0,3} ?(HTTP/[12].[01])?\r?\n?",
         ) {

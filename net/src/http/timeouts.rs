@@ -1,99 +1,108 @@
-//! How long an HTTP/1 connection may take, as a machine that is told of every read, request and write.
+//! The timeouts of an HTTP/1 connection, as a state machine that is notified of every read, request and
+//! write.
 //!
 //! ```text
-//!            a byte              the head is complete           the answer has gone
-//!   Idle ─────────────► Head ──────────────────────► Answer ──────────────────────► Idle
+//!          first byte         headers complete               response sent
+//!   Idle ─────────────► Head ──────────────────────► Response ────────────────────► Idle
 //! ```
-//! Only the JSON gateway reads bodies, and only before it answers; a body has as much time as an answer. Behind any other
-//! answer whose request has more to say, the connection closes.
+//! Only the JSON gateway reads request bodies, and it does so before it responds. A body has the same time
+//! limit as a response. For any other endpoint, the connection is closed after the response if part of the
+//! body is still unread.
 
 use std::time::{Duration, Instant};
 
 use crate::h2::abuse::WRITE_STALL_TIME_MAX;
 
-/// A new connection must have said by then what it speaks, HTTP/2 or HTTP/1.
+/// Time allowed for a new connection to send enough bytes to identify its protocol.
 pub const SNIFF_TIME_MAX: Duration = Duration::from_secs(10);
-/// A head must be complete this long after its first byte: etcd allows five minutes, which is what slow-header attacks
-/// live on.
+/// Time allowed for the request line and headers, measured from their first byte. It is deliberately shorter
+/// than the idle timeout, so that a slow sender cannot hold a connection for long.
 pub const HEAD_TIME_MAX: Duration = Duration::from_secs(10);
-/// Silence between requests, as in etcd: scrapers keep their connections.
+/// Maximum idle time between requests. It matches etcd's, because metrics scrapers keep their connections
+/// open.
 pub const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
-/// The answer must be under way, and then taken piece by piece, at least this often. Longer than any read takes.
+/// Time allowed for a response to start, and then between successive writes. It is longer than any
+/// linearizable read can take.
 pub const ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Where a connection stands, and since when.
+/// Tracks the state of an HTTP/1 connection and how long it has been in that state.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     state: State,
     since: Instant,
-    /// The last write found the socket full.
+    /// Whether the last write would have blocked.
     blocked: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Nobody knows yet what it speaks.
+    /// The protocol has not been detected yet.
     Unknown,
     Idle,
     Head,
-    /// A body comes in. "100 Continue" may go out meanwhile, and is no answer.
+    /// The request body is being read. Writing `100 Continue` in this state does not start the response.
     Body,
     Answer {
         begun: bool,
     },
-    /// Its answer is that of a call, which may wait for as long as its client wants: for a lock, for one.
+    /// The request is waiting for a gRPC call. There is no timeout, because a call such as `Lock` may wait as
+    /// long as the client wants.
     Call,
-    /// An answer that has no end: only who does not take it is overdue.
+    /// A streamed response is in progress. It times out only if the client stops reading.
     Lines,
 }
 
 impl Pace {
-    /// A connection just accepted.
+    /// Creates the timer for a newly accepted connection.
     pub fn new(now: Instant) -> Pace {
         Pace { state: State::Unknown, since: now, blocked: false }
     }
 
-    /// Bytes came in.
+    /// Records that bytes were received. On an idle connection, this starts the header timeout.
     pub fn on_received(&mut self, now: Instant) {
         if self.state == State::Idle {
             self.enter(State::Head, now);
         }
     }
 
-    /// It speaks HTTP/1; its first bytes are there.
+    /// Records that the connection was identified as HTTP/1. The header timeout of its first request runs
+    /// from the accept.
     pub fn on_recognised(&mut self) {
         self.state = State::Head;
     }
 
-    /// Somebody wants to read: if an answer was given, it has gone.
+    /// Records that the server is trying to read. If a response has been written without blocking, the
+    /// connection becomes idle.
     pub fn on_reading(&mut self, now: Instant) {
         if self.state == (State::Answer { begun: true }) && !self.blocked {
             self.enter(State::Idle, now);
         }
     }
 
-    /// A head is complete.
+    /// Records that the request line and headers are complete.
     pub fn on_request(&mut self, now: Instant) {
         self.enter(State::Answer { begun: false }, now);
     }
 
-    /// What follows the head is read.
+    /// Records that the server has started to read the request body.
     pub fn on_body(&mut self, now: Instant) {
         self.enter(State::Body, now);
     }
 
-    /// Whether the peer may have said all it wants to say and still want the answer. One that waits for a call must be there:
-    /// the call may win it a lock.
+    /// Returns whether the client may close its sending side now and still expect the response.
+    ///
+    /// This is not allowed while a request waits for a gRPC call. The call must be cancelled if the client
+    /// has gone, because it could acquire a lock.
     pub fn may_hang_up(&self) -> bool {
         matches!(self.state, State::Answer { .. })
     }
 
-    /// It waits for a call.
+    /// Records that the request is waiting for a gRPC call.
     pub fn on_call(&mut self, now: Instant) {
         self.enter(State::Call, now);
     }
 
-    /// The socket took bytes of an answer, or none.
+    /// Records an attempt to write. `blocked` is true if the socket accepted no bytes.
     pub fn on_sent(&mut self, now: Instant, blocked: bool) {
         self.blocked = blocked;
         match self.state {
@@ -104,12 +113,13 @@ impl Pace {
         }
     }
 
-    /// The answer goes on for as long as there is something to tell. The connection closes behind it.
+    /// Records the start of a streamed response. The connection closes when that response ends.
     pub fn on_lines(&mut self, now: Instant) {
         self.enter(State::Lines, now);
     }
 
-    /// What the connection took too long for, by the name of the limit in [`abuse`](crate::h2::abuse).
+    /// Returns the name of the timeout that has expired, if any. It is either [`IDLE`] or a limit name that
+    /// [`abuse::remedy`](crate::h2::abuse::remedy) knows.
     pub fn overdue(&self, now: Instant) -> Option<&'static str> {
         let (max, name) = match self.state {
             State::Unknown => (SNIFF_TIME_MAX, "handshake timeout"),
@@ -130,16 +140,18 @@ impl Pace {
     }
 }
 
-/// The end of a connection that nobody uses: no reason to complain.
+/// The name of the idle timeout. Closing an idle connection is normal and should not be logged as a problem.
 pub const IDLE: &str = "idle";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Steps are (seconds since the one before, what happens); `expected` is what is overdue at the end, if anything.
+    /// An event to apply to the timer.
     type Step = fn(&mut Pace, Instant);
 
+    /// Applies each event after its delay in seconds. Then checks which timeout, if any, has expired after
+    /// `wait` more seconds.
     fn check(steps: &[(u64, Step)], wait: u64, expected: Option<&str>) {
         let mut now = Instant::now();
         let mut pace = Pace::new(now);
@@ -152,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn each_phase_has_its_time() {
+    fn each_state_has_its_own_timeout() {
         const RECOGNISED: (u64, fn(&mut Pace, Instant)) = (0, |pace, _| pace.on_recognised());
         const REQUEST: (u64, fn(&mut Pace, Instant)) = (9, |pace, now| pace.on_request(now));
         const SENT: (u64, fn(&mut Pace, Instant)) = (50, |pace, now| pace.on_sent(now, false));
@@ -162,11 +174,11 @@ mod tests {
         check(&[], 10, Some("handshake timeout"));
         check(&[RECOGNISED], 10, Some("header timeout"));
         check(&[RECOGNISED, REQUEST, (9, |pace, now| pace.on_call(now))], 100_000, None);
-        // curl waits for "100 Continue" before it sends a long body.
+        // curl waits for `100 Continue` before it sends a large body.
         const BODY: (u64, fn(&mut Pace, Instant)) = (0, |pace, now| pace.on_body(now));
         check(&[RECOGNISED, REQUEST, BODY, SENT, READING], 9, None);
         check(&[RECOGNISED, REQUEST, BODY, SENT, READING], 10, Some("header timeout"));
-        // Bytes that drip in do not prolong it.
+        // Receiving more header bytes does not extend the header timeout.
         check(&[RECOGNISED, BYTE], 1, Some("header timeout"));
         check(&[RECOGNISED, REQUEST], 59, None);
         check(&[RECOGNISED, REQUEST], 60, Some("write stalled"));
@@ -179,12 +191,12 @@ mod tests {
         check(&[RECOGNISED, REQUEST, SENT, READING], 299, None);
         check(&[RECOGNISED, REQUEST, SENT, READING], 300, Some(IDLE));
         check(&[RECOGNISED, REQUEST, SENT, READING, BYTE], 10, Some("header timeout"));
-        // A read for more input while the answer is being made is not the end of it.
+        // A read before the response has started does not make the connection idle.
         check(&[RECOGNISED, REQUEST, READING], 60, Some("write stalled"));
     }
 
     #[test]
-    fn a_watcher_outlives_a_minutes_stall() {
+    fn streamed_response_survives_a_stall_shorter_than_two_minutes() {
         let stalled: [(u64, Step); 2] = [(0, Pace::on_lines), (0, |pace, now| pace.on_sent(now, true))];
         check(&stalled, 119, None);
         check(&stalled, 120, Some("write stalled"));

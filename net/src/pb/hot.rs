@@ -1,11 +1,13 @@
-//! The messages on the path of every put, read and transaction, decoded in place.
+//! Zero-copy decoders for the requests on the hot path: Put, Range, DeleteRange, Txn and Compaction.
 //!
-//! Keys and values stay in the receive buffer; only the lists of a transaction allocate. What a repeated scalar or
-//! oneof means is decided as in etcd: the last one wins, whole (a second message of a oneof replaces the first and is
-//! not merged into it). Numbers outside an enum are kept, because etcd gives each a meaning (`check`, `apply`). An
-//! explicitly empty `range_end` is an absent one: no proto3 client can say it, and etcd 3.6 reads it as "to the end".
+//! Keys and values borrow from the receive buffer, and only the lists of a transaction allocate. The tests
+//! compare every field with the result of the generated decoder. Edge cases are handled as follows:
 //!
-//! Compared field by field with the generated decoder in the tests.
+//! - If a scalar field or a oneof occurs more than once, the last occurrence wins, as in etcd. A second
+//!   message in a oneof replaces the first and is not merged into it.
+//! - Unknown enum values are preserved. The engine's `validate` and `apply` modules decide what they mean.
+//! - An explicitly encoded empty `range_end` is treated as absent. No proto3 client can send one; etcd 3.6
+//!   reads it as "to the end of the keyspace".
 
 use engine::request::{
     Compact, Compare, CompareResult, CompareTarget, DeleteRange, Filter, KeyRange, Op, Put, Range, SortOrder,
@@ -15,11 +17,17 @@ use engine::types::LeaseId;
 
 use super::wire::{Fields, Malformed};
 
-/// Transactions nested deeper than this are refused. The default of `--max-txn-ops` allows 128 levels in theory; the
-/// bound is protobuf's usual one and keeps the recursion below on a small stack.
+/// Maximum nesting depth of a transaction.
+///
+/// This is protobuf's usual recursion limit, and it bounds the stack usage of the decoder. The default of
+/// `--max-txn-ops` would in theory allow 128 levels.
 pub const TXN_DEPTH_MAX: usize = 100;
 
 /// Decodes a `RangeRequest`.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if `bytes` is not a valid encoding of that message.
 pub fn decode_range(bytes: &[u8]) -> Result<Range<'_>, Malformed> {
     let mut fields = Fields::new(bytes, "RangeRequest");
     let (mut key, mut range_end): (&[u8], &[u8]) = (&[], &[]);
@@ -47,6 +55,10 @@ pub fn decode_range(bytes: &[u8]) -> Result<Range<'_>, Malformed> {
 }
 
 /// Decodes a `PutRequest`.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if `bytes` is not a valid encoding of that message.
 pub fn decode_put(bytes: &[u8]) -> Result<Put<'_>, Malformed> {
     let mut fields = Fields::new(bytes, "PutRequest");
     let mut put = Put::default();
@@ -65,6 +77,10 @@ pub fn decode_put(bytes: &[u8]) -> Result<Put<'_>, Malformed> {
 }
 
 /// Decodes a `DeleteRangeRequest`.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if `bytes` is not a valid encoding of that message.
 pub fn decode_delete_range(bytes: &[u8]) -> Result<DeleteRange<'_>, Malformed> {
     let mut fields = Fields::new(bytes, "DeleteRangeRequest");
     let (mut key, mut range_end): (&[u8], &[u8]) = (&[], &[]);
@@ -81,6 +97,10 @@ pub fn decode_delete_range(bytes: &[u8]) -> Result<DeleteRange<'_>, Malformed> {
 }
 
 /// Decodes a `CompactionRequest`.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if `bytes` is not a valid encoding of that message.
 pub fn decode_compact(bytes: &[u8]) -> Result<Compact, Malformed> {
     let mut fields = Fields::new(bytes, "CompactionRequest");
     let mut compact = Compact { revision: 0, physical: false };
@@ -96,9 +116,14 @@ pub fn decode_compact(bytes: &[u8]) -> Result<Compact, Malformed> {
 
 /// Decodes a `TxnRequest`.
 ///
-/// A list longer than `ops_max` is refused later anyway (`too many operations`), after everything decoded: so each
-/// list keeps `ops_max + 1` elements, enough to be refused, and the rest is decoded and dropped. An operation of two
-/// bytes on the wire could otherwise cost a hundred in memory.
+/// Each list keeps at most `ops_max + 1` elements, which is enough for validation to reject it later with
+/// `too many operations`. Further elements are decoded, so that encoding errors take precedence, and then
+/// dropped. This bounds memory, because a decoded operation can be much larger than its encoding.
+///
+/// # Errors
+///
+/// Returns [`Malformed::TooDeep`] if the nesting exceeds [`TXN_DEPTH_MAX`], or another [`Malformed`] error if
+/// the encoding is invalid.
 pub fn decode_txn(bytes: &[u8], ops_max: usize) -> Result<Txn<'_>, Malformed> {
     txn(bytes, ops_max, 1)
 }
@@ -144,7 +169,8 @@ fn op(bytes: &[u8], ops_max: usize, depth: usize) -> Result<Op<'_>, Malformed> {
     Ok(op)
 }
 
-/// The given value of a compare, as sent; counts only when it fits the target.
+/// The `target_union` field of a compare. It is used only if its type matches the compare's target; otherwise
+/// the operand is zero or empty.
 #[derive(Clone, Copy)]
 enum Given<'a> {
     Nothing,
@@ -235,7 +261,7 @@ mod tests {
     use proptest::prelude::*;
     use prost::Message;
 
-    // The generated decoder's view of the same request, in engine terms.
+    // These functions convert the generated message types to the engine's types, for comparison.
 
     fn range_of(m: &pb::RangeRequest) -> Range<'_> {
         Range {
@@ -412,17 +438,17 @@ mod tests {
         }
 
         #[test]
-        fn cut_and_flipped_requests_never_panic(m in any_txn(), cut: usize, at: usize, byte: u8) {
+        fn truncated_and_corrupted_requests_never_panic(m in any_txn(), cut: usize, at: usize, byte: u8) {
             let mut bytes = m.encode_to_vec();
             if !bytes.is_empty() {
                 let at = at % bytes.len();
                 bytes[at] = byte;
             }
             bytes.truncate(cut % (bytes.len() + 1));
-            // What the generated decoder takes must be taken here too, with the same meaning.
+            // Any input that the generated decoder accepts must be accepted here too.
             let ours = decode_txn(&bytes, 128);
             if let Ok(theirs) = pb::TxnRequest::decode(&bytes[..]) {
-                prop_assert!(ours.is_ok(), "{:?} is refused: {:?}", theirs, ours);
+                prop_assert!(ours.is_ok(), "{:?} was rejected: {:?}", theirs, ours);
             }
         }
 
@@ -434,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_read_as_etcds_do() {
+    fn error_texts_match_etcd() {
         let check = |decoded: Result<(), Malformed>, expected: &str| {
             assert_eq!(decoded.unwrap_err().to_string(), expected);
         };
@@ -456,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_repeated_fields_wins_whole() {
+    fn last_occurrence_of_a_field_replaces_earlier_ones() {
         assert_eq!(decode_range(b"\x0a\x01a\x0a\x01b").unwrap().keys.key, b"b");
         let twice = b"\x12\x0a\x12\x03\x0a\x01a\x12\x03\x12\x01v";
         let put = Put { value: b"v", ..Put::default() };
@@ -468,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn nesting_is_bounded_and_long_lists_are_cut() {
+    fn nesting_is_bounded_and_long_lists_are_truncated() {
         let nested = |levels: usize| {
             let mut back = Back::default();
             let end = back.mark();

@@ -1,40 +1,42 @@
-//! A message written back to front, so that the length of every nested message is known when its prefix is written.
+//! Writes a protobuf message from back to front, so that the length of each nested message is known by the
+//! time its prefix is written.
 //!
-//! One pass and no second look at the content, however deep the nesting. Bytes that are not here yet (records of the
-//! history) are left out as gaps of known length.
+//! This takes a single pass at any nesting depth. Bytes that are not available yet, such as stored key-value
+//! records, are represented by gaps of known length that the caller fills when it sends the message.
 
 use super::wire::{VARINT_LEN_MAX, len_tag, varint_tag, write_varint};
 
-/// A message that grows at its front.
+/// A protobuf message that is built by prepending fields.
 #[derive(Debug, Default)]
 pub struct Back {
-    /// The bytes so far, last one first.
+    /// The bytes written so far, in reverse order.
     reversed: Vec<u8>,
-    /// Bytes left out so far.
+    /// The total length of all gaps.
     gaps_len: u64,
 }
 
-/// A place in a [`Back`], counted from the end of the message.
+/// A position in a [`ReverseWriter`], measured in bytes from the end of the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark(u64);
 
 impl Back {
-    /// Bytes so far, with the gaps.
+    /// Returns the length of the message so far, in bytes, including gaps.
     pub fn encoded_len(&self) -> u64 {
         self.reversed.len() as u64 + self.gaps_len
     }
 
-    /// The current front; a message that is about to be written ends here.
+    /// Returns the current position. Call this before writing the fields of a nested message, and pass the
+    /// result to [`Self::close`] afterwards.
     pub fn mark(&self) -> Mark {
         Mark(self.encoded_len())
     }
 
-    /// Puts `bytes` in front.
+    /// Prepends raw bytes.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.reversed.extend(bytes.iter().rev());
     }
 
-    /// Puts a varint field in front; 0 is left out, as proto3 does.
+    /// Prepends a varint field. As in proto3, a value of 0 is omitted.
     pub fn varint_field(&mut self, number: u32, value: u64) {
         if value != 0 {
             self.varint(value);
@@ -42,19 +44,21 @@ impl Back {
         }
     }
 
-    /// Puts tag and length of a message in front that ends at `end` and begins at the current front.
+    /// Prepends the tag and length that turn everything written since `end` into a nested message in field
+    /// `number`.
     pub fn close(&mut self, number: u32, end: Mark) {
         self.varint(self.encoded_len() - end.0);
         self.varint(u64::from(len_tag(number)));
     }
 
-    /// Leaves a gap of `len` bytes in front. Returns where it lies: bytes that stand behind it, without other gaps.
+    /// Prepends a gap of `len` bytes. Returns its position, as the number of bytes that follow it in the
+    /// result of [`Self::finish`].
     pub fn gap(&mut self, len: u64) -> usize {
         self.gaps_len += len;
         self.reversed.len()
     }
 
-    /// The bytes in their right order, without the gaps.
+    /// Returns the message in forward order, without the gaps.
     pub fn finish(self) -> Vec<u8> {
         let mut bytes = self.reversed;
         bytes.reverse();
@@ -73,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nested_messages_get_their_lengths_and_gaps_count() {
+    fn nested_message_lengths_include_gaps() {
         let mut back = Back::default();
         back.varint_field(4, 300);
         back.varint_field(3, 0);

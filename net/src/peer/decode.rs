@@ -1,4 +1,5 @@
-//! Bytes to a message. Whether its sender is who it says, and whether the numbers make sense, is judged by the replica.
+//! Decodes peer messages. Only the encoding is checked here; the replica validates the sender and the meaning
+//! of the fields.
 
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;
@@ -13,9 +14,15 @@ use raft::{
 use super::envelope_generated::{self as fb, Body, Envelope};
 use super::{Malformed, frame};
 
-/// Takes the first whole frame off the front; `None` if more bytes are needed, and room is made for them.
+/// Consumes one frame from the front of `input` and decodes it. If the frame is incomplete, reserves buffer
+/// space for more of it and returns `None`.
 ///
-/// Data of entries and pieces are slices of `input`'s memory, not copies: it lives as long as they do.
+/// The data of entries and snapshot chunks is not copied. It shares the allocation of `input` and keeps that
+/// allocation alive.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the frame is too long, fails its checksum, or does not contain a valid message.
 pub fn decode(input: &mut BytesMut) -> Result<Option<Message>, Malformed> {
     let Some((table, data)) = frame::read(input)? else { return Ok(None) };
     let envelope = fb::root_as_envelope(&table).map_err(|_| Malformed::Message)?;
@@ -24,7 +31,7 @@ pub fn decode(input: &mut BytesMut) -> Result<Option<Message>, Malformed> {
     message.map(Some).ok_or(Malformed::Message)
 }
 
-/// What is not taken yet of the data behind the table.
+/// The unread part of a frame's data section.
 struct Data(Bytes);
 
 impl Data {

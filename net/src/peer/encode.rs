@@ -1,4 +1,4 @@
-//! A message as bytes.
+//! Encodes peer messages as a FlatBuffers table (see `envelope.fbs`) and a data section.
 
 use bytes::Bytes;
 use engine::mvcc::hash::KvHash;
@@ -9,16 +9,23 @@ use raft::{AppendOutcome, EntryKind, MemberId, Payload, SnapshotMeta, Term};
 use super::envelope_generated as fb;
 use super::frame::{self, Data};
 
-/// Room for the table of all messages but those with many entries, in bytes.
+/// Initial capacity of the table builder, in bytes. Only messages with many entries need more.
 const TABLE_LEN: usize = 256;
 
 type Builder = FlatBufferBuilder<'static>;
 type Body<'a> = (fb::Body, WIPOffset<UnionWIPOffset>, Data<'a>);
 
-/// Appends one message as chunks, to be written in this order. Data of entries is shared, and copied only if it is small.
+/// Encodes `message` and appends the result to `out`, as buffers that must be written in order. Entry data is
+/// shared rather than copied, unless it is small.
 ///
-/// Proposals that are too long for a frame are left out. That is to lose them, which the network may do as well: the clients
-/// hear in time that the outcome is unknown.
+/// A batch of proposals that exceeds [`frame::FRAME_LEN_MAX`] is dropped, just as the network might drop it.
+/// Its clients are later told that the outcome is unknown.
+///
+/// # Panics
+///
+/// Panics if any other message exceeds the maximum frame length, if the entries of an append are not
+/// consecutive, or if the metadata of a snapshot chunk is not a snapshot message between the same two
+/// members.
 pub fn encode(message: &Message, out: &mut Vec<Bytes>) {
     let mut builder = FlatBufferBuilder::with_capacity(TABLE_LEN);
     let ((body_type, body, data), term) = match message {
@@ -37,7 +44,7 @@ pub fn encode(message: &Message, out: &mut Vec<Bytes>) {
     assert!(fits || is_proposal, "{body_type:?} to {to:x} is longer than {} bytes", frame::FRAME_LEN_MAX);
 }
 
-/// One body without data: its fields, and the number that the union has for it.
+/// Builds a message body that has no data section, together with its tag in the `Body` union.
 macro_rules! body {
     ($builder:expr, $name:ident, $args:ident { $($fields:tt)* }) => {
         (
@@ -68,7 +75,7 @@ fn payload<'a>(builder: &mut Builder, payload: &'a Payload) -> Body<'a> {
         Payload::Append { prev_index, prev_term, entries, commit, round } => {
             let rows = entries.iter().enumerate().map(|(n, entry)| {
                 let expected = prev_index.0 + 1 + n as u64;
-                assert_eq!(entry.index.0, expected, "an entry that does not follow the one before");
+                assert_eq!(entry.index.0, expected, "entries in an append must have consecutive indexes");
                 fb::Entry::new(entry.term.0, entry.data.len() as u32, kind(entry.kind))
             });
             let rows = builder.create_vector_from_iter(rows);
@@ -171,10 +178,10 @@ fn transfer(
             assert_eq!(
                 (meta.from, meta.to),
                 (MemberId(ends.0), MemberId(ends.1)),
-                "a piece of somebody else's"
+                "snapshot chunk metadata must have the same sender and receiver as its message"
             );
             let Payload::Snapshot { meta: state } = &meta.payload else {
-                panic!("a piece of a state with {:?}", meta.payload)
+                panic!("snapshot chunk metadata must be a snapshot message, not {:?}", meta.payload)
             };
             let snapshot = Some(snapshot(builder, state));
             let (body_type, body, _) = body!(builder, TransferPiece, TransferPieceArgs { number, snapshot });

@@ -1,43 +1,50 @@
-//! The bytes around a message.
+//! The frame that carries one peer message.
 //!
 //! ```text
 //!  offset  size
 //!       0     4  length of the table
 //!       4     4  length of the data
 //!       8     4  CRC-32C of the table and the data
-//!      12     4  CRC-32C of the 12 bytes before
+//!      12     4  CRC-32C of the preceding 12 bytes
 //!      16     -  the table: an `Envelope` of envelope.fbs
-//!       -     -  the data: what the message carries, one behind the other; the table has the lengths
+//!       -     -  the data: the message's payloads, concatenated; the table gives their lengths
 //! ```
-//! Little endian. TCP's own checksum lets one damaged segment in some ten thousand pass, and what a follower takes goes into
-//! its log under a new checksum: without one on the way the members would differ for ever. The head has its own, or a
-//! damaged length would be waited for.
+//! All integers are little-endian.
+//!
+//! TCP's 16-bit checksum misses about one in tens of thousands of corrupt segments, and a follower writes the
+//! entries that it receives to its WAL under a new checksum. Without an end-to-end checksum, corruption in
+//! transit would make the members diverge permanently. The header has its own checksum so that the receiver
+//! does not wait for data that a corrupt length announces.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft::Entry;
 
 use super::Malformed;
 
-/// Bytes before the table.
+/// Length of the frame header, in bytes.
 const HEAD_LEN: usize = 16;
 
-/// Longest frame in bytes. The longest entry is a request of one connection, 64 MiB at most; what follower's clients wrote
-/// in one turn goes as one message too.
+/// Maximum length of a frame, in bytes.
+///
+/// A single entry is at most 64 MiB, the memory limit of a client connection. The frame limit is higher
+/// because a follower forwards all proposals of one event-loop iteration in one message.
 pub const FRAME_LEN_MAX: usize = 256 << 20;
 
-/// Data up to this length is copied behind what stands before it: that costs less than one more piece of a vectored write.
+/// Maximum length of a payload that is copied into the preceding buffer. Copying this much is cheaper than
+/// adding a segment to a vectored write.
 const COPIED_LEN_MAX: usize = 1 << 10;
 
-/// Room made at a time for a frame that is not here yet: a false length must not cost memory.
+/// Maximum buffer space reserved at a time for an incomplete frame, so that a false length cannot make the
+/// receiver allocate much memory.
 const RESERVED_LEN_MAX: usize = 4 << 20;
 
-/// What a message carries beside its table.
+/// The payloads that form the data section of a frame.
 pub enum Data<'a> {
-    /// Of entries.
+    /// The data of each log entry.
     Entries(&'a [Entry]),
-    /// Of proposals; also nothing at all.
+    /// The data of each proposal. An empty slice stands for a message without a data section.
     Many(&'a [Bytes]),
-    /// A change or a piece.
+    /// An encoded configuration change or snapshot chunk.
     One(Bytes),
 }
 
@@ -57,7 +64,8 @@ impl Data<'_> {
     }
 }
 
-/// Appends a frame as chunks. False, and nothing is appended, if it would be too long.
+/// Appends one frame to `out` as a sequence of buffers. Returns `false` and appends nothing if the frame
+/// would exceed [`FRAME_LEN_MAX`].
 pub fn write(table: &[u8], data: &Data<'_>, out: &mut Vec<Bytes>) -> bool {
     let data_len = data.len();
     if HEAD_LEN + table.len() + data_len > FRAME_LEN_MAX {
@@ -89,7 +97,13 @@ pub fn write(table: &[u8], data: &Data<'_>, out: &mut Vec<Bytes>) -> bool {
     true
 }
 
-/// Takes table and data of the first frame off the front; `None` if it is not here as a whole.
+/// Consumes one frame from the front of `input` and returns its table and data section, or `None` if it is
+/// incomplete.
+///
+/// # Errors
+///
+/// Returns [`Malformed::Checksum`] if either checksum is wrong, and [`Malformed::TooLong`] if the frame
+/// exceeds [`FRAME_LEN_MAX`].
 pub fn read(input: &mut BytesMut) -> Result<Option<(Bytes, Bytes)>, Malformed> {
     let Some(head) = input.first_chunk::<HEAD_LEN>() else { return Ok(None) };
     let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);

@@ -1,117 +1,140 @@
-//! The handshake: a dialler says who it is and whom it wants, and the listener takes it or says why not.
+//! The peer handshake. The dialer identifies itself and the member that it expects to reach, and the listener
+//! accepts the connection or gives the reason for rejecting it.
+//!
+//! Both messages use the same framing. All integers are little-endian, and a string is a two-byte length
+//! followed by UTF-8 text.
 //!
 //! ```text
 //!  offset  size
-//!       0     8  "\0kontiki": begins neither HTTP nor TLS
-//!       8     2  format, 1: of the handshake and of all that follows
+//!       0     8  magic "\0kontiki", which cannot be the start of HTTP or TLS
+//!       8     2  format number of the handshake and of all later frames, currently 1
 //!      10     2  length of the body
-//!      12     -  hello:  cluster 8, from 8, to 8, features 4, lane 1 (0 urgent, 1 bulk), length of version 2, version,
-//!                        number of peer URLs 1, and of each its length 2 and text
-//!                answer: kind 1, number 8, length of text 2, text
-//!       -     4  CRC-32C of everything before
+//!      12     -  body (field sizes in parentheses)
+//!                  hello:    cluster ID (8), from (8), to (8), features (4),
+//!                            lane (1; 0 is urgent, 1 is bulk), version (string),
+//!                            number of peer URLs (1), each peer URL (string)
+//!                  response: kind (1), number (8), text (string)
+//!       -     4  CRC-32C of all preceding bytes
 //! ```
-//! Little endian. A body may be longer than this version knows: later ones add fields at its end.
 //!
-//! | kind | answer | number | text |
+//! Later versions may append fields to a body, so a decoder ignores trailing bytes in it.
+//!
+//! | Kind | Response | Number | Text |
 //! |---|---|---|---|
-//! | 0 | welcome | features | version |
-//! | 1 | refused: other cluster | the listener's | |
-//! | 2 | refused: other member | the listener's | |
-//! | 3 | refused: removed | | |
-//! | 4 | refused: too old | | least version |
-//! | 5 | refused: other format | the listener's | |
-//! | more | refused | | why, for a dialler that does not know the kind |
-
-use std::fmt;
+//! | 0 | accepted | listener's features | listener's version |
+//! | 1 | rejected: wrong cluster | listener's cluster ID | |
+//! | 2 | rejected: wrong member | listener's member ID | |
+//! | 3 | rejected: dialer was removed | | |
+//! | 4 | rejected: dialer is too old | | minimum version |
+//! | 5 | rejected: different format | listener's format number | |
+//! | other | rejected | | the reason, for a dialer that does not know the kind |
 
 use bytes::BufMut;
 
 use super::{Lane, Malformed};
 
-/// The format this version speaks.
+/// The format number of the peer protocol that this version uses.
 pub const FORMAT: u16 = 1;
 
 pub(crate) const MAGIC: [u8; 8] = *b"\0kontiki";
 
-/// Bytes before the body.
+/// Length of the fields before the body, in bytes.
 const HEAD_LEN: usize = 12;
 
-/// Bytes behind it.
+/// Length of the checksum after the body, in bytes.
 const CRC_LEN: usize = 4;
 
-/// The longest version or sentence, in bytes.
+/// Maximum length of a string, in bytes. Longer strings are truncated when they are encoded.
 const TEXT_LEN_MAX: usize = 1024;
 
-/// So many URLs are told.
+/// Maximum number of peer URLs in a hello.
 const URLS_MAX: usize = 16;
 
-/// First words of a dialler.
+/// The first message on a peer connection, sent by the dialer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The cluster it belongs to.
+    /// The dialer's cluster ID.
     pub cluster: u64,
-    /// Who it is.
+    /// The dialer's member ID.
     pub from: u64,
-    /// Who it believes to have dialled.
+    /// The ID of the member that the dialer expects to reach.
     pub to: u64,
-    /// What will come this way.
+    /// The lane that this connection carries.
     pub lane: Lane,
-    /// Its version in etcd's counting, such as "3.6.16".
+    /// The etcd version that the dialer reports, such as `3.6.16`.
     pub version: String,
-    /// What it can do beyond its format, a bit each.
+    /// A bit set of optional protocol features that the dialer supports. None are defined yet.
     pub features: u32,
-    /// Where it is reached: who joins a cluster is called by members that it does not know yet. 16 are told.
+    /// The dialer's peer URLs, of which the first 16 are sent. A joining member needs them to reply to
+    /// members that it does not know yet.
     pub peer_urls: Vec<String>,
 }
 
-/// What the listener says, before any message flows.
+/// The listener's response to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Go on.
+    /// The listener accepts the connection, and the dialer may send messages.
     Welcome {
-        /// The listener's version.
+        /// The etcd version that the listener reports.
         version: String,
-        /// What it can do, as in [`Hello`].
+        /// The optional features that the listener supports. See [`Hello::features`].
         features: u32,
     },
-    /// The listener closes the connection.
+    /// The listener rejects the connection and closes it.
     Refused {
-        /// Why.
+        /// The reason for the rejection.
         reason: Refusal,
     },
 }
 
-/// Why a listener does not take a dialler. As text it is what the dialler's operator needs to know.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The reason why a listener rejects a dialer. The error text is written for the operator of the dialer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The listener belongs to another cluster.
+    /// The listener belongs to a different cluster.
+    #[error(
+        "the peer belongs to cluster {theirs:x}: either the peer URL points to another cluster, or the two \
+         members were started with different values of --initial-cluster or --initial-cluster-token"
+    )]
     Cluster {
-        /// Which.
+        /// The listener's cluster ID.
         theirs: u64,
     },
-    /// The listener is another member than the one that was wanted.
+    /// The listener is not the member that the dialer expected.
+    #[error(
+        "the peer has the unexpected member ID {theirs:x}: either the peer URL points to another member, or \
+         the peer's data directory was replaced"
+    )]
     Member {
-        /// Which.
+        /// The listener's member ID.
         theirs: u64,
     },
-    /// The dialler was removed from the cluster.
+    /// The dialer has been removed from the cluster.
+    #[error(
+        "this member was removed from the cluster; to bring it back, add it again and start it with an \
+         empty data directory"
+    )]
     Removed,
-    /// The dialler's version cannot work with this cluster.
+    /// The dialer's version is too old for the cluster.
+    #[error("this member is too old for the cluster; upgrade it to version {min_version} or later")]
     TooOld {
-        /// The least that can.
-        least: String,
+        /// The oldest version that the cluster accepts.
+        min_version: String,
     },
-    /// The listener speaks another format.
+    /// The listener uses a different protocol format.
+    #[error(
+        "the peer uses protocol format {theirs}, but this member uses format {FORMAT}; upgrade the older one"
+    )]
     Format {
-        /// Which.
+        /// The listener's format number.
         theirs: u16,
     },
-    /// A reason that later versions have, in their words.
+    /// A reason that a later version defines, with the text that the listener sent.
+    #[error("{0}")]
     Other(String),
 }
 
 impl Hello {
-    /// Its bytes.
+    /// Encodes the hello, including its framing and checksum.
     pub fn encode(&self) -> Vec<u8> {
         wrap(|body| {
             body.put_u64_le(self.cluster);
@@ -130,7 +153,12 @@ impl Hello {
     }
 }
 
-/// Reads a hello; `None` if more bytes are needed. Says how many bytes it took.
+/// Decodes a hello from the start of `bytes`. Returns it with its encoded length, or `None` if it is
+/// incomplete.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the magic bytes, the format number, the checksum or the body is wrong.
 pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
     let Some((body, len)) = unwrap(bytes)? else { return Ok(None) };
     let mut body = Rest(body);
@@ -154,7 +182,7 @@ pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
 }
 
 impl Answer {
-    /// Its bytes.
+    /// Encodes the response, including its framing and checksum.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, number, text) = match self {
             Answer::Welcome { version, features } => (0, u64::from(*features), version.as_str()),
@@ -162,7 +190,7 @@ impl Answer {
                 Refusal::Cluster { theirs } => (1, *theirs, ""),
                 Refusal::Member { theirs } => (2, *theirs, ""),
                 Refusal::Removed => (3, 0, ""),
-                Refusal::TooOld { least } => (4, 0, least.as_str()),
+                Refusal::TooOld { min_version } => (4, 0, min_version.as_str()),
                 Refusal::Format { theirs } => (5, u64::from(*theirs), ""),
                 Refusal::Other(why) => (u8::MAX, 0, why.as_str()),
             },
@@ -175,7 +203,12 @@ impl Answer {
     }
 }
 
-/// Reads an answer; `None` if more bytes are needed. Says how many bytes it took.
+/// Decodes the response to a hello from the start of `bytes`. Returns it with its encoded length, or `None`
+/// if it is incomplete.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the magic bytes, the format number, the checksum or the body is wrong.
 pub fn decode_answer(bytes: &[u8]) -> Result<Option<(Answer, usize)>, Malformed> {
     let Some((body, len)) = unwrap(bytes)? else { return Ok(None) };
     let mut body = Rest(body);
@@ -186,7 +219,7 @@ pub fn decode_answer(bytes: &[u8]) -> Result<Option<(Answer, usize)>, Malformed>
             1 => Refusal::Cluster { theirs: number },
             2 => Refusal::Member { theirs: number },
             3 => Refusal::Removed,
-            4 => Refusal::TooOld { least: text },
+            4 => Refusal::TooOld { min_version: text },
             5 => Refusal::Format { theirs: u16::try_from(number).ok()? },
             _ => Refusal::Other(text),
         };
@@ -195,47 +228,21 @@ pub fn decode_answer(bytes: &[u8]) -> Result<Option<(Answer, usize)>, Malformed>
     answer.map(|answer| Some((answer, len))).ok_or(Malformed::Handshake)
 }
 
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Cluster { theirs } => write!(
-                f,
-                "it belongs to cluster {theirs:x}: the peer URL leads to another cluster, or the two members were started \
-                 with different --initial-cluster or --initial-cluster-token"
-            ),
-            Self::Member { theirs } => write!(
-                f,
-                "member {theirs:x} answers there: the peer URL is that of another member, or its data directory was replaced"
-            ),
-            Self::Removed => f.write_str(
-                "this member was removed from the cluster; to bring it back, add it again and start it with an empty data \
-                 directory",
-            ),
-            Self::TooOld { least } => {
-                write!(f, "this member is too old for the cluster, which needs version {least} or later")
-            }
-            Self::Format { theirs } => write!(
-                f,
-                "it speaks format {theirs} between members, this one format {FORMAT}: update the older of the two"
-            ),
-            Self::Other(why) => f.write_str(why),
-        }
-    }
-}
-
+/// Builds a handshake frame around the body that `fill` appends.
 fn wrap(fill: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     bytes.put_u16_le(FORMAT);
     bytes.put_u16_le(0);
     fill(&mut bytes);
-    let len = u16::try_from(bytes.len() - HEAD_LEN).expect("texts are cut");
+    let len = u16::try_from(bytes.len() - HEAD_LEN).expect("strings and URL lists are truncated to fit");
     bytes[10..12].copy_from_slice(&len.to_le_bytes());
     let crc = crc32c::crc32c(&bytes);
     bytes.put_u32_le(crc);
     bytes
 }
 
-/// The body, and the length of everything. A stranger is told by its first wrong byte.
+/// Validates a handshake frame, and returns its body and its total length. Another protocol is detected at
+/// the first byte that differs from the magic.
 fn unwrap(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, Malformed> {
     let common = bytes.len().min(MAGIC.len());
     if bytes[..common] != MAGIC[..common] {
@@ -260,7 +267,7 @@ fn put_text(body: &mut Vec<u8>, text: &str) {
     body.put_slice(text.as_bytes());
 }
 
-/// What is not read yet.
+/// The unread part of a handshake body.
 struct Rest<'a>(&'a [u8]);
 
 impl Rest<'_> {
@@ -297,9 +304,9 @@ mod tests {
             Refusal::Cluster { theirs: 0xc2 },
             Refusal::Member { theirs: 0xd },
             Refusal::Removed,
-            Refusal::TooOld { least: "3.7.0".into() },
+            Refusal::TooOld { min_version: "3.7.0".into() },
             Refusal::Format { theirs: 2 },
-            Refusal::Other("the moon is in the way".into()),
+            Refusal::Other("a reason from a later version".into()),
         ];
         let mut answers = vec![Answer::Welcome { version: "3.6.16".into(), features: 7 }];
         answers.extend(refusals.map(|reason| Answer::Refused { reason }));
@@ -307,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn first_words_round_trip_and_may_come_in_pieces() {
+    fn handshake_round_trips_and_partial_input_waits() {
         let bytes = hello().encode();
         assert_eq!(decode_hello(&[&bytes[..], b"more"].concat()), Ok(Some((hello(), bytes.len()))));
         for len in 0..bytes.len() {
@@ -320,9 +327,10 @@ mod tests {
         }
     }
 
-    /// Format 1, for ever: a member of a later version must still be told why it is refused.
+    /// The encoding of format 1 must never change, because members of different versions need it to tell each
+    /// other why they are incompatible.
     #[test]
-    fn the_bytes_of_format_1_stay() {
+    fn format_1_encoding_is_stable() {
         let expected = b"\0kontiki\x01\0\x32\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x003.6.16\x01\x0a\0http://a:1";
         let bytes = hello().encode();
         let (words, crc) = bytes.split_at(bytes.len() - CRC_LEN);
@@ -331,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_and_damage_are_told_apart() {
+    fn other_protocols_are_distinguished_from_corruption() {
         for stranger in [&b"GET /members HTTP/1.1\r\n"[..], b"PRI * HTTP/2.0", b"\x16\x03\x01", b"\0k?"] {
             assert_eq!(decode_hello(stranger), Err(Malformed::Stranger), "{}", stranger.escape_ascii());
         }
@@ -348,18 +356,18 @@ mod tests {
     }
 
     #[test]
-    fn later_versions_may_say_more() {
+    fn unknown_trailing_fields_are_ignored() {
         let mut body = hello().encode();
         body.truncate(body.len() - CRC_LEN);
         let longer = wrap(|bytes| {
             bytes.extend_from_slice(&body[HEAD_LEN..]);
-            bytes.extend_from_slice(b"and the weather");
+            bytes.extend_from_slice(b"a future field");
         });
         assert_eq!(decode_hello(&longer), Ok(Some((hello(), longer.len()))));
     }
 
     #[test]
-    fn refusals_are_sentences() {
+    fn every_rejection_has_a_descriptive_message() {
         for answer in answers() {
             if let Answer::Refused { reason } = answer {
                 assert!(reason.to_string().len() > 20, "{reason}");

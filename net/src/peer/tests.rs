@@ -1,4 +1,4 @@
-//! Messages there and back, and bytes that are none.
+//! Tests of the peer message encoding: round trips, corrupt input, and compatibility with format 1.
 
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;
@@ -52,7 +52,7 @@ fn round() -> impl Strategy<Value = ReadRound> {
 fn snapshot() -> impl Strategy<Value = SnapshotMeta> {
     let ids = || vec(any::<u64>().prop_map(MemberId), 0..4);
     (index(), term(), ids(), ids()).prop_map(|(index, term, voters, learners)| {
-        // Not always well-formed: that is for the receiver to judge.
+        // The membership may be invalid. The receiving replica validates it, not the decoder.
         SnapshotMeta { index, term, conf_state: ConfState { voters, learners } }
     })
 }
@@ -185,7 +185,9 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_byte_is_found(message in any_message(), at in any::<prop::sample::Index>(), bit in 0..8) {
+    fn any_flipped_bit_fails_the_checksum(
+        message in any_message(), at in any::<prop::sample::Index>(), bit in 0..8,
+    ) {
         let mut bytes = bytes_of(&message);
         let at = at.index(bytes.len());
         bytes[at] ^= 1u8 << bit;
@@ -193,7 +195,7 @@ proptest! {
     }
 
     #[test]
-    fn a_part_of_a_frame_waits_for_the_rest(message in any_message(), at in any::<prop::sample::Index>()) {
+    fn partial_frame_waits_for_more_input(message in any_message(), at in any::<prop::sample::Index>()) {
         let bytes = bytes_of(&message);
         let (first, rest) = bytes.split_at(at.index(bytes.len()));
         let mut input = BytesMut::from(first);
@@ -221,24 +223,28 @@ fn append_of(data: &[Bytes]) -> Message {
 }
 
 #[test]
-fn large_data_is_shared_on_both_ways() {
+fn large_payloads_are_not_copied_when_encoding_or_decoding() {
     let (small, large) = (Bytes::from(vec![1; 100]), Bytes::from(vec![2; 100_000]));
     let message = append_of(&[small.clone(), large.clone(), small.clone(), small, large.clone()]);
     let mut chunks = Vec::new();
     encode(&message, &mut chunks);
-    assert_eq!(chunks.len(), 4, "table and small, large, small, large");
+    assert_eq!(
+        chunks.len(),
+        4,
+        "expected the header with a small entry, a large entry, two small entries, a large entry"
+    );
     assert_eq!(chunks[1].as_ptr(), large.as_ptr());
     assert_eq!(chunks[3].as_ptr(), large.as_ptr());
 
     let mut input = BytesMut::from(&chunks.concat()[..]);
     let memory = input.as_ptr_range();
-    let Some(Message::Raft(decoded)) = decode(&mut input).unwrap() else { panic!("one message") };
-    let Payload::Append { entries, .. } = decoded.payload else { panic!("an append") };
+    let Some(Message::Raft(decoded)) = decode(&mut input).unwrap() else { panic!("expected a Raft message") };
+    let Payload::Append { entries, .. } = decoded.payload else { panic!("expected an append") };
     assert!(entries.iter().all(|entry| memory.contains(&entry.data.as_ptr())));
 }
 
 #[test]
-fn a_frame_has_a_longest_length() {
+fn frames_above_the_maximum_length_are_rejected_or_dropped() {
     let mut head = Vec::new();
     for word in [u32::MAX, 1, 0] {
         head.extend(word.to_le_bytes());
@@ -246,9 +252,9 @@ fn a_frame_has_a_longest_length() {
     head.extend(crc32c::crc32c(&head).to_le_bytes());
     let error = decode_all(&head).unwrap_err();
     assert_eq!(error, Malformed::TooLong { len: (1 << 32) + 16 });
-    assert_eq!(error.to_string(), "a message of 4294967312 bytes; 268435456 are the most");
+    assert_eq!(error.to_string(), "peer message of 4294967312 bytes exceeds the limit of 268435456 bytes");
 
-    // Proposals beyond it are lost, as they may be on any way.
+    // The encoder drops an oversized batch of proposals, as the network might.
     let data = vec![Bytes::from(vec![0; 1 << 20]); 256];
     let payload = Payload::Propose { number: 1, kind: EntryKind::Normal, data };
     let message = raft::Message { from: MemberId(1), to: MemberId(2), term: Term(1), payload };
@@ -257,7 +263,7 @@ fn a_frame_has_a_longest_length() {
     assert!(chunks.is_empty());
 }
 
-/// One of each kind.
+/// Returns one message of every type.
 fn one_of_each() -> Vec<Message> {
     let change = ConfChange {
         op: ConfChangeOp::AddLearner,
@@ -336,10 +342,10 @@ fn one_of_each() -> Vec<Message> {
     all
 }
 
-/// `fixtures/peer-v1` was written by the first version. The next one speaks with members of this one. It is written anew
-/// with `KONTIKI_WRITE_FIXTURES` set.
+/// `fixtures/peer-v1` was written by the first version of Kontiki, and later versions must still decode it.
+/// Set `KONTIKI_WRITE_FIXTURES` to regenerate it.
 #[test]
-fn messages_of_format_1_are_understood() {
+fn format_1_fixture_still_decodes() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/peer-v1");
     if std::env::var_os("KONTIKI_WRITE_FIXTURES").is_some() {
         std::fs::write(path, one_of_each().iter().flat_map(bytes_of).collect::<Vec<u8>>()).unwrap();

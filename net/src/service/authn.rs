@@ -1,62 +1,62 @@
-//! Who asks, where anybody is asked who it is; and what that allows.
+//! Authentication: determines which user is making a call.
 //!
-//! A call shows a token, or its connection's certificate. Writes carry the name that this finds into the log, and are
-//! judged where they are applied; all else is judged here.
+//! When authentication is enabled, a call identifies its user with a token or with the client certificate of
+//! its connection. A token takes precedence. The result is stored in `Dispatcher::caller` until the next call
+//! is handled, and `authz` decides what that user may do.
+//!
+//! A simple token contains the index of the Raft entry that created it. If this member has not applied that
+//! entry yet, the call waits for a read index, after which every token that existed when the call arrived is
+//! known.
 
 use std::time::Instant;
 
-use engine::apply::authorize::Judge;
 use engine::auth::By;
-use engine::auth::permission::Access;
 use engine::error::ApiError;
-use engine::mvcc::Cold;
 use engine::replica::view::Backend;
 use engine::replica::{Replica, Shown};
-use engine::types::LeaseId;
 
 use super::{ConnId, Front, Place};
-use crate::api::kv::KvRequest;
 use crate::api::route::Method;
-use crate::api::{cluster, lease};
-use crate::concurrency::is_recipe;
 use crate::grpc::Metadata;
 use crate::tls::names::Names;
 
-/// What a call shows of who it is for.
+/// The credentials that a call presents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials {
     token: Option<String>,
-    /// In its connection's certificate.
+    /// Common name in the client certificate of the call's connection.
     common_name: Option<String>,
 }
 
-/// A front on another core says this before the name in a certificate that it saw. No token has a space.
+/// Prefix of a pseudo-token that carries an already verified user name, such as a certificate's common name.
+/// It is honoured only on internal connections. Real tokens contain no space, so they cannot collide with it.
 pub(super) const BY_CERTIFICATE: &str = "certificate ";
 
-/// Whether it is known who asks.
+/// The outcome of authenticating a call whose credentials were not rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Known {
-    /// It is, or nobody need know.
+    /// The caller has been determined (it may be anonymous), or the call needs no authentication.
     Yes,
-    /// A linearizable read will tell.
+    /// The token may have been issued by an entry that this member has not applied yet. The call must wait
+    /// for a read index and try again.
     Later,
 }
 
 impl Credentials {
-    /// Those of a call, on a connection that is another core's (`is_own`) or has a certificate with this name.
+    /// Extracts the credentials of a call. `is_internal` and `common_name` describe the call's connection.
     pub fn of(is_own: bool, common_name: Option<&String>, metadata: &Metadata) -> Credentials {
         let token = metadata.auth_token().map(|token| String::from_utf8_lossy(token).into_owned());
         if is_own && let Some(name) = token.as_ref().and_then(|token| token.strip_prefix(BY_CERTIFICATE)) {
             return Credentials { common_name: Some(name.to_owned()), token: None };
         }
-        // Whoever comes through a gateway shows the gateway's certificate.
+        // A call that came through a gateway carries the gateway's certificate, not that of its user.
         Credentials { token, common_name: common_name.filter(|_| !metadata.from_gateway()).cloned() }
     }
 
-    /// As a token for the replica's core.
+    /// Returns the token that represents these credentials when the call is forwarded to the replica thread.
     pub fn passed_on(&self) -> Option<String> {
         match (&self.token, &self.common_name) {
-            // Only a core may say whose certificate it saw.
+            // Replace spaces so that a client's token can never be taken for a verified user name.
             (Some(token), _) => Some(token.replace(' ', "_")),
             (None, name) => name.as_ref().map(|name| BY_CERTIFICATE.to_owned() + name),
         }
@@ -64,7 +64,10 @@ impl Credentials {
 }
 
 impl Front {
-    /// A connection showed this certificate.
+    /// Records the DER-encoded certificate that the client presented in the TLS handshake.
+    ///
+    /// The certificate must already have been verified. If client certificate authentication is enabled, its
+    /// common name identifies the user of calls that carry no token.
     pub fn introduce(&mut self, conn: ConnId, certificate: &[u8]) {
         if self.config.knows_by_certificate
             && let Some(connection) = self.conns.entry(conn.0)
@@ -73,7 +76,7 @@ impl Front {
         }
     }
 
-    /// Finds out who calls; [`Front::by`] says it until the next call is taken up.
+    /// Authenticates a call. [`Dispatcher::principal`] returns the result until the next call is handled.
     pub(super) fn identify(
         &mut self,
         now: Instant,
@@ -82,7 +85,8 @@ impl Front {
         backend: &mut impl Backend,
     ) -> Result<Known, ApiError> {
         self.caller = None;
-        // Clients show their old token when they ask for a new one.
+        // Clients send their old token when they request a new one, so `Authenticate` must ignore it. Health
+        // checks need no credentials.
         let asks = !matches!(
             method,
             Method::Authenticate | Method::HealthCheck | Method::HealthList | Method::HealthWatch
@@ -93,6 +97,7 @@ impl Front {
         }
     }
 
+    /// Sets `self.caller` from a JWT, a simple token or, if there is no token, the certificate's common name.
     fn recognise(
         &mut self,
         now: Instant,
@@ -117,7 +122,10 @@ impl Front {
         Ok(Known::Yes)
     }
 
-    /// Finds out who has opened a stream. What is said on it waits until every token there was then is known (`streams`).
+    /// Authenticates a message of a request stream with the credentials that opened the stream.
+    ///
+    /// The stream has already waited for a read index if it needed one (see `streams`), so an unknown token
+    /// is invalid.
     pub(super) fn identify_now(
         &mut self,
         now: Instant,
@@ -131,7 +139,9 @@ impl Front {
         }
     }
 
-    /// Finds out once more who calls, as the call has waited. Every token there was when it came is known by now.
+    /// Authenticates a call again after it has waited, because other calls have overwritten `self.caller`.
+    ///
+    /// Every token that existed when the call arrived is known by now, so an unknown token is invalid.
     pub(super) fn identify_again(
         &mut self,
         now: Instant,
@@ -141,7 +151,8 @@ impl Front {
     ) -> Result<(), ApiError> {
         self.caller = None;
         let Some(auth) = backend.auth_here() else {
-            // Nobody was asked who it is when the call came, or it would have been passed on.
+            // This is a frontend thread. Authentication was disabled when the call arrived, or the call would
+            // have been forwarded. If it has been enabled since, the call has no authenticated user.
             return if backend.standing().asks_who { Err(ApiError::UserEmpty) } else { Ok(()) };
         };
         if !auth.enabled {
@@ -157,68 +168,8 @@ impl Front {
         }
     }
 
-    /// Who calls.
+    /// Returns the user of the call that was authenticated most recently.
     pub(super) fn by(&self) -> By<'_> {
         self.caller.as_ref().map_or(By::Nobody, |(name, revision)| By::User(name, *revision))
-    }
-
-    /// Whether who calls may have this read.
-    pub(super) fn check_read(
-        &self,
-        request: &KvRequest<'_>,
-        backend: &impl Backend,
-    ) -> Result<Result<(), ApiError>, Cold> {
-        let Some(auth) = backend.auth_here().filter(|auth| auth.enabled) else { return Ok(Ok(())) };
-        match request {
-            KvRequest::Range(range) => Ok(auth.check(self.by(), Access::Read, range.keys)),
-            KvRequest::Txn(txn) => Judge::new(auth, &backend.view(), self.by()).txn(txn),
-            request => unreachable!("{request:?} is not a read"),
-        }
-    }
-
-    /// Whether who calls may read, or write, all keys of a lease.
-    pub(super) fn check_lease(
-        &self,
-        access: Access,
-        id: LeaseId,
-        replica: &Replica,
-    ) -> Result<Result<(), ApiError>, Cold> {
-        Judge::new(replica.auth(), &replica.view(), self.by()).lease(access, id)
-    }
-
-    /// Whether who calls may call this at all. Writes and the Auth service are judged where they are applied.
-    pub(super) fn check_method(
-        &self,
-        method: Method,
-        message: &[u8],
-        replica: &Replica,
-    ) -> Result<Result<(), ApiError>, Cold> {
-        use Method::*;
-        let auth = replica.auth();
-        if !auth.enabled {
-            return Ok(Ok(()));
-        }
-        match method {
-            // Whose addresses are wrong hears that first, as in etcd.
-            MemberAdd if cluster::decode_member_add(message, 0).is_err() => Ok(Ok(())),
-            MemberAdd | MemberRemove | MemberUpdate | MemberPromote | Defragment | Hash | HashKV
-            | Snapshot | MoveLeader | Downgrade => Ok(auth.check_admin(self.by())),
-            LeaseTimeToLive => match lease::decode_time_to_live(message) {
-                Ok((id, true)) => self.check_lease(Access::Read, id, replica),
-                _ => Ok(auth.check_known(self.by())),
-            },
-            LeaseLeases if !auth.is_root(self.by()) => {
-                for id in replica.lessor().by_due() {
-                    if let Err(error) = self.check_lease(Access::Read, id, replica)? {
-                        return Ok(Err(error));
-                    }
-                }
-                Ok(auth.check_known(self.by()))
-            }
-            MemberList | Status | LeaseLeases => Ok(auth.check_known(self.by())),
-            // It is served by calls of the process's own, which know who it is from now on.
-            method if is_recipe(method) => Ok(auth.check_revision(self.by())),
-            _ => Ok(Ok(())),
-        }
     }
 }

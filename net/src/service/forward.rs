@@ -1,7 +1,11 @@
-//! Calls that a front on another core than the replica's passes on to the front there, as a client of it.
+//! Forwarding of calls from a frontend thread to the replica thread.
 //!
-//! What the store alone answers is answered where the client is: ranges, transactions that only read, watches. Everything
-//! else goes through a connection between the two cores, and its answer comes back piece by piece, as the client reads.
+//! A frontend thread serves the calls that need only the store: ranges, read-only transactions and watches.
+//! It forwards all other calls, and every call when authentication is enabled. To do so it acts as a gRPC
+//! client of the replica thread's dispatcher, over an internal connection called a *channel*.
+//!
+//! Responses are copied back incrementally. The flow-control window of a forwarded call reopens only as the
+//! real client reads, so a slow client does not cause unbounded buffering.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
@@ -17,22 +21,26 @@ use crate::grpc::{CallId, Code, MethodId, Status};
 use crate::h2::ConnectionError;
 use crate::hpack::encode::Field;
 
-/// A connection to the replica's front.
+/// Identifies a channel: an internal connection from a frontend thread to the replica thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Line(pub(super) u64);
 
-/// The connections to the replica's core, and whose calls are on them.
+/// The channels of a frontend thread and the forwarded calls that they carry.
 #[derive(Debug, Default)]
 pub struct Relay {
-    /// The newest takes new calls. The others have used up their numbers, and wait for the ends of theirs.
+    /// Open channels. New calls use the newest. Older ones have run out of HTTP/2 stream IDs and stay open
+    /// until their remaining calls end.
     lines: BTreeMap<Line, Client>,
+    /// Number of channels opened so far, which is also the next channel ID.
     opened: u64,
+    /// Maps each client call to the call that forwards it.
     tickets: BTreeMap<(u64, u64), (Line, Ticket)>,
+    /// Maps each forwarding call back to its client call.
     places: HashMap<(Line, Ticket), Place>,
 }
 
 impl Relay {
-    /// Whether a call of one message is answered elsewhere.
+    /// Returns whether a call with a single request message must be forwarded.
     pub fn takes(&self, method: MethodId, message: &[u8], ops_max: usize) -> bool {
         match route::method_of(method) {
             Method::Kv(KvMethod::Range | KvMethod::RangeStream) => false,
@@ -44,12 +52,13 @@ impl Relay {
         }
     }
 
-    /// Whether a call of a stream of messages is.
+    /// Returns whether a call with a request stream must be forwarded.
     pub fn takes_stream(&self, method: MethodId) -> bool {
         route::method_of(method) != Method::Watch
     }
 
-    /// Passes on a call that was admitted; its messages follow. False if there is no way to the replica any more.
+    /// Starts forwarding an admitted call. Its messages follow through [`Forwarder::send`]. Returns `false`
+    /// if no channel to the replica thread is open.
     pub fn begin(
         &mut self,
         place: Place,
@@ -60,7 +69,7 @@ impl Relay {
         let Some(mut newest) = self.lines.last_entry() else { return false };
         let token = credentials.passed_on();
         let token = token.as_ref().map(|token| ("token", token.as_bytes()));
-        // A stream is to end when its leader is lost later on.
+        // Pass on the leader requirement, so that a stream ends if the leader is lost later.
         let leader = requires_leader.then_some(("hasleader", &b"true"[..]));
         let fields: Vec<Field<'_>> = token.into_iter().chain(leader).collect();
         let ticket = newest.get_mut().begin(ROUTES[usize::from(method.0)].path, &fields);
@@ -70,19 +79,20 @@ impl Relay {
         true
     }
 
-    /// Passes on a message. How many bytes of the call's wait for the replica's front then; none if the call is answered here.
+    /// Forwards a request message. Returns the number of bytes of the call that are queued for the replica
+    /// thread, or `None` if the call is not forwarded.
     pub fn send(&mut self, place: Place, message: &[u8], is_last: bool) -> Option<usize> {
         let (client, ticket) = self.find(place)?;
         client.send(ticket, message, is_last);
         Some(client.queued(ticket))
     }
 
-    /// The client has sent its last message; false if the call is answered here.
+    /// Forwards the end of the client's request stream. Returns `false` if the call is not forwarded.
     pub fn end(&mut self, place: Place) -> bool {
         self.find(place).map(|(client, ticket)| client.end(ticket)).is_some()
     }
 
-    /// The call is over before its answer was complete.
+    /// Cancels a forwarded call that ended before its response was complete.
     pub fn cancel(&mut self, place: Place) {
         if let Some((client, ticket)) = self.find(place) {
             client.cancel(ticket);
@@ -92,7 +102,7 @@ impl Relay {
         }
     }
 
-    /// All calls of a connection are, but for those to `keep`.
+    /// Cancels the forwarded calls of `conn`, except those for which `keep` returns `true`.
     pub fn cancel_of(&mut self, conn: ConnId, keep: impl Fn(CallId) -> bool) {
         let number = conn.0.to_u64();
         let calls = self.tickets.range((number, 0)..=(number, u64::MAX)).map(|(&key, _)| Place::of_key(key));
@@ -100,7 +110,7 @@ impl Relay {
         gone.into_iter().for_each(|place| self.cancel(place));
     }
 
-    /// The client took what there was of the answer.
+    /// Reopens the flow-control window of a forwarded call after the client has taken the response so far.
     pub fn release(&mut self, place: Place) {
         if let Some((client, ticket)) = self.find(place) {
             client.release(ticket);
@@ -120,9 +130,11 @@ impl Relay {
 }
 
 impl Front {
-    /// From here on calls that need the replica are passed on by a new connection: [`Front::relay_output`] goes to the
-    /// replica's front, as from a client whose connection it accepted as [`Wanted::Own`](super::Wanted::Own), and what that
-    /// answers comes to [`Front::hear_relay`].
+    /// Opens a channel to the replica thread. From now on, calls that need the replica are forwarded over it.
+    ///
+    /// The caller provides the transport. The replica thread must accept its end as
+    /// [`ConnKind::Internal`](super::ConnKind::Internal). The caller sends it [`Dispatcher::channel_output`]
+    /// and passes the bytes that come back to [`Dispatcher::handle_forwarded`].
     pub fn pass_on(&mut self) -> Line {
         let relay = self.relay.get_or_insert_default();
         let line = Line(relay.opened);
@@ -131,13 +143,14 @@ impl Front {
         line
     }
 
-    /// Whether the newest of those connections will soon have no numbers left for calls, and it is time for another one.
+    /// Returns whether the newest channel is about to run out of HTTP/2 stream IDs, in which case the caller
+    /// should call [`Dispatcher::open_channel`] again.
     pub fn wants_line(&self) -> bool {
         let newest = self.relay.as_ref().and_then(|relay| relay.lines.last_key_value());
         newest.is_some_and(|(_, client)| !client.takes_calls())
     }
 
-    /// The next connection that no call needs any more, for the driver to close.
+    /// Removes and returns an old channel that carries no more calls. The caller must close its transport.
     pub fn poll_idle_line(&mut self) -> Option<Line> {
         let lines = &mut self.relay.as_mut()?.lines;
         let (&newest, _) = lines.last_key_value()?;
@@ -146,20 +159,26 @@ impl Front {
         Some(idle)
     }
 
-    /// What is to be sent to the replica's front.
+    /// Returns the bytes that are ready to be sent to the replica thread on a channel.
     pub fn relay_output(&self, line: Line) -> &[u8] {
         let client = self.relay.as_ref().and_then(|relay| relay.lines.get(&line));
         client.map_or(&[], |client| client.output())
     }
 
-    /// So much of it was.
+    /// Discards the first `bytes` bytes of a channel's output after they have been sent.
     pub fn consume_relay_output(&mut self, line: Line, bytes: usize) {
         if let Some(client) = self.relay.as_mut().and_then(|relay| relay.lines.get_mut(&line)) {
             client.consume_output(bytes);
         }
     }
 
-    /// Takes what it can of what the replica's front says. An error ends the connection: see [`Front::lose_relay`].
+    /// Consumes bytes that the replica thread sent on a channel and copies the responses to their clients. An
+    /// incomplete frame remains in `input`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ConnectionError`] if the channel has failed. The caller must then call
+    /// [`Dispatcher::fail_channels`].
     pub fn hear_relay(&mut self, now: Instant, line: Line, input: &mut &[u8]) -> Result<(), ConnectionError> {
         self.tally.advance(now);
         let Some(mut relay) = self.relay.take() else { return Ok(()) };
@@ -175,7 +194,8 @@ impl Front {
         outcome
     }
 
-    /// The replica's front is gone, and nothing can be passed on any more.
+    /// Drops all channels after the connection to the replica thread has been lost. Calls that are being
+    /// forwarded, and later calls that would be, fail with `UNAVAILABLE`.
     pub fn lose_relay(&mut self) {
         let Some(lost) = self.relay.replace(Relay::default()) else { return };
         for place in lost.places.into_values() {
@@ -185,6 +205,7 @@ impl Front {
         }
     }
 
+    /// Copies one event of a forwarded call to the client's connection.
     fn on_relayed(&mut self, relay: &mut Relay, line: Line, event: Event<'_>) {
         match event {
             Event::Message { call, len } => {
@@ -203,7 +224,8 @@ impl Front {
                 self.answer_elsewhere(place, |server| {
                     server.push_chunk(place.call, |out| out.extend_from_slice(bytes));
                     if owes {
-                        // The window opens when this has gone.
+                        // Once the client has taken these bytes, `fill_call` reopens the forwarded call's
+                        // window.
                         server.want_writable(place.call);
                     }
                 });
@@ -217,17 +239,18 @@ impl Front {
         }
     }
 
-    /// Adds to an answer that comes from elsewhere, if its call is there.
-    pub(super) fn answer_elsewhere(&mut self, place: Place, answer: impl FnOnce(&mut crate::grpc::Server)) {
+    /// Runs `write` with the gRPC server of a call whose response is produced outside this dispatcher. Does
+    /// nothing if the call has ended.
+    pub(super) fn answer_elsewhere(&mut self, place: Place, write: impl FnOnce(&mut crate::grpc::Server)) {
         let Some(mut connection) = self.take(place.conn) else { return };
         if connection.server.is_live(place.call) {
-            answer(&mut connection.server);
+            write(&mut connection.server);
         }
         self.put_back(place.conn, connection);
     }
 }
 
-/// What becomes of a call that cannot be passed on.
+/// Returns the status of a call that cannot be forwarded because the replica thread is unreachable.
 pub(super) fn lost_status() -> Status {
     Status::new(Code::Unavailable, "etcdserver: server stopped")
 }

@@ -1,18 +1,19 @@
-//! What all connections of a core hold together: partial messages, queued answers, output nobody takes.
+//! A limit on the memory that all connections of one thread hold in partial requests and unsent responses.
 //!
-//! Each connection has a ledger of its own ([`abuse::MEMORY_BYTES_MAX`]); this one is for many connections that each
-//! stay within theirs. When the sum is too large the connection that holds the most is ended. An honest client reads
-//! its answers, so it holds next to nothing, and is never the one.
+//! Each connection has its own limit ([`abuse::MEMORY_BYTES_MAX`]). This module protects against many
+//! connections that each stay within it. When the total is too large, the connection that holds the most is
+//! evicted. A well-behaved client reads its responses and holds almost nothing, so it is not the one chosen.
 
 use std::collections::VecDeque;
 
 use super::{ConnId, Connection, Front};
 use crate::h2::{Reason, abuse};
 
-/// Bytes of all connections together. A hundred clients that upload the largest message at once need two thirds of it.
+/// Maximum bytes buffered by all connections of a thread. A hundred clients that each upload a message of the
+/// maximum size at the same time need about two thirds of this.
 pub const WAITING_BYTES_MAX: usize = 256 << 20;
 
-/// The sum, and who was ended for it.
+/// The total bytes buffered by client connections, and the connections evicted for exceeding the limit.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     bytes: usize,
@@ -20,19 +21,20 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Takes note of what a connection holds now. True if the sum is too large.
+    /// Updates the total with the connection's current usage. Returns `true` if the total exceeds the limit.
     pub(super) fn settle(&mut self, connection: &mut Connection) -> bool {
         if connection.is_own {
-            // What another core has for its clients is in that one's ledger.
+            // Memory for a forwarded call is accounted on the frontend thread, against the real client.
             return false;
         }
         let bytes = connection.server.waiting_bytes();
         self.note(std::mem::replace(&mut connection.noted_bytes, bytes), bytes)
     }
 
-    /// A connection holds `new` bytes instead of `old`. True if the sum is too large now.
+    /// Records that a connection now holds `new` bytes instead of `old`. Returns `true` if the total exceeds
+    /// the limit.
     pub(super) fn note(&mut self, old: usize, new: usize) -> bool {
-        debug_assert!(self.bytes >= old, "{old} of {} bytes given back", self.bytes);
+        debug_assert!(self.bytes >= old, "released {old} bytes, but only {} are accounted", self.bytes);
         self.bytes = self.bytes - old + new;
         self.bytes > WAITING_BYTES_MAX
     }
@@ -43,8 +45,8 @@ impl Ledger {
 }
 
 impl Front {
-    /// Ends the connection that holds the most. It counts for nothing until the driver has closed it, so that nobody
-    /// else is ended for the same bytes.
+    /// Evicts the connection that holds the most memory. Its bytes are subtracted immediately, before the
+    /// event loop closes it, so that no other connection is evicted for the same bytes.
     pub(super) fn end_largest(&mut self) {
         let conns = self.conns.keys().collect::<Vec<_>>();
         let noted = |front: &mut Front, key| front.conns.entry(key).map_or(0, |conn| conn.noted_bytes);
@@ -62,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sum_decides() {
+    fn limit_applies_to_the_total_of_all_connections() {
         let mut ledger = Ledger::default();
         assert!(!ledger.note(0, WAITING_BYTES_MAX));
         assert!(ledger.note(0, 1));

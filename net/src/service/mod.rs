@@ -1,44 +1,64 @@
-//! All connections of one core between socket bytes and the replica, without input or output.
+//! The service layer: connects the client connections of one thread to the replica.
 //!
-//! A request comes out of its connection's [`grpc::Server`], is decoded and checked by [`api`](crate::api), and either
-//! answered at once (reads of what is in memory), or handed to the [`Replica`] and answered when its [`Event`] comes.
-//! Answers gather in each connection's output; the driver sends one batch per connection and turn.
+//! Each thread that serves clients has one [`Dispatcher`]. A connection's [`grpc::Server`] turns socket bytes
+//! into requests, and [`api`](crate::api) decodes and validates them. The dispatcher then responds
+//! immediately (to reads of data that is in memory), or submits the request to the [`Replica`] and responds
+//! when the matching [`Event`] arrives. Responses accumulate in each connection's output buffer, so that the
+//! event loop can send one batch per connection and iteration.
 //!
-//! The driver's part: [`Front::accept`], [`Front::handle_input`], [`Front::oldest_pin`] before each turn in which the
-//! replica wants one, and in each turn [`Front::on_event`], [`Front::run_slices`] and [`Front::run_watches`], then
-//! [`Front::poll_dirty`] to flush. Time comes in as an argument, so the simulator can drive it.
+//! The dispatcher does no I/O and reads no clock. The current time is an argument, so tests can drive it
+//! deterministically.
+//!
+//! # Driving the dispatcher
+//!
+//! The event loop calls [`Dispatcher::accept`] for each new connection and [`Dispatcher::handle_input`] with
+//! the bytes that it receives. In every iteration it also:
+//!
+//! 1. passes [`Dispatcher::oldest_pin`] to the replica before advancing it, if the replica needs that value;
+//! 2. calls [`Dispatcher::on_event`] for each replica event, [`Dispatcher::run_scans`] and
+//!    [`Dispatcher::run_watches`];
+//! 3. sends the [`Dispatcher::output`] of each connection that [`Dispatcher::poll_dirty`] returns.
+//!
+//! # Terms
+//!
+//! - The *replica thread* owns the [`Replica`]. A *frontend thread* has only a read view of the store. It
+//!   serves reads and watches itself, and forwards all other calls to the replica thread over an *internal
+//!   connection*.
+//! - A revision is *published* once it has been applied and made visible to readers.
+//! - A *scan* is a read that may visit many keys. It runs in bounded *slices*, so that it cannot block the
+//!   event loop.
+//! - A *streamed response* is encoded incrementally, as the client's flow-control window allows.
+//! - A *cache miss* occurs when an index page or a record is not in memory. The call waits while the data is
+//!   loaded.
+//! - *Reclaim* is the background task that frees the space of compacted revisions. A *pin* keeps it from
+//!   freeing a revision that a read still needs.
+//!
+//! # Modules
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `dispatch` | admission checks and routing of requests |
+//! | `calls`, `streams` | the state of calls that wait, and of calls with a request stream |
+//! | `authn`, `authz` | authentication and authorization |
+//! | [`handlers`] | the RPCs of each etcd service |
+//! | `scan`, `response` | scans, and sending responses |
+//! | `pins`, `throttle`, `memory` | revision pins, the snapshot rate limit, and the memory limit |
+//! | `forward` | forwarding from a frontend thread to the replica thread |
+//! | [`stats`] | counters for metrics |
 
-// What each request becomes.
-mod dispatch;
-
-// Reads that take more than a slice, and answers that take more than one send.
-mod scan;
-
-// What answers under way need, and who waits for reclaim.
-mod pins;
-
-// Calls whose client sends a stream of messages.
-mod streams;
-
-// The pace of snapshots.
-mod throttle;
-
-// How many operations of each kind there were.
-pub mod operations;
-
-// What the clients' libraries say they are.
-pub mod versions;
-
-// What all connections hold together.
-mod memory;
-
-// Calls for another core.
-mod forward;
-
-// Who asks.
 mod authn;
-
+mod authz;
+mod calls;
+mod dispatch;
+mod forward;
 pub mod handlers;
+mod memory;
+mod pins;
+mod response;
+mod scan;
+pub mod stats;
+mod streams;
+mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -47,18 +67,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use engine::error::ApiError;
-use engine::mvcc::range_stream::Chunks;
 use engine::replica::view::Backend;
 use engine::replica::write_timings::Passage;
 use engine::replica::{CallId, Event, Fatal, ReadStart, Replica};
 use engine::request::{Compact, Write};
-use engine::types::{Member, Revision};
+use engine::types::Revision;
 
-use crate::api::auth::Asked;
-use crate::api::encoder::Encoder;
 use crate::api::header::Origin;
-use crate::api::route::{self, Kind, Method};
-use crate::api::snapshot::Snapshot;
+use crate::api::route::{self, Kind};
 use crate::api::{Refusal, maintenance};
 use crate::concurrency::cancel::Presence;
 use crate::grpc;
@@ -66,216 +82,155 @@ use crate::h2::{self, ConnectionError};
 use crate::jwt::{self, Jwt};
 use crate::slab::{Key, Slab};
 use authn::{Credentials, Known};
+use calls::{Place, Waiting, drop_of};
 pub use forward::Line;
 use forward::Relay;
 pub use handlers::auth::{PasswordDone, PasswordWork};
 pub use handlers::concurrency::Recipe;
 use handlers::keep_alive::KeepAlive;
+use handlers::maintenance::Finishing;
 use handlers::watch::Watches;
 use memory::Ledger;
-use operations::Operations;
-use pins::{Finishing, Pins, Sending};
+use pins::Pins;
+use response::Sending;
 use scan::Task;
+use stats::{Operations, Versions};
 use streams::{Stranger, Streamed};
-use versions::Versions;
 
-/// A connection of this core.
+/// Identifies a connection of one [`Dispatcher`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ConnId(Key);
 
-/// The world's time at one moment, for what is named after the second in which it was asked for.
+/// A reading of the wall clock, paired with the monotonic time at which it was taken.
+///
+/// The dispatcher needs Unix time to derive the IDs of new members and to sign and check JWTs.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// The moment.
+    /// Monotonic time of the reading.
     pub at: Instant,
-    /// Seconds since 1970 then.
+    /// Seconds since the Unix epoch at that time.
     pub unix_seconds: u64,
 }
 
 impl Clock {
-    /// Seconds since 1970 at `now`, as if nobody had set the world's clock since.
+    /// Returns the Unix time at `now`, assuming that the system clock has not been set since the reading.
     fn unix_seconds(&self, now: Instant) -> u64 {
         self.unix_seconds + now.saturating_duration_since(self.at).as_secs()
     }
 }
 
-/// What may be asked for on a connection.
+/// The kinds of request that an HTTP/2 connection may carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// gRPC alone: pages have HTTP/1 there.
+    /// Only gRPC. On such a listener, plain HTTP requests must use HTTP/1.
     Calls,
-    /// Both, where there is TLS.
+    /// Both gRPC and plain HTTP requests. Used on TLS client listeners.
     Both,
-    /// Pages alone, where there is TLS and nothing but metrics.
+    /// Only plain HTTP requests. Used on TLS listeners that do not serve gRPC.
     Pages,
-    /// gRPC for the clients of another core of this process, which has admitted and counts their calls.
+    /// gRPC calls from within this process, such as those that a frontend thread forwards. The sender has
+    /// already admitted and counted the client's call, so the receiver does neither.
     Own,
 }
 
-/// What the front needs to know of the member.
+/// Settings of a [`Dispatcher`].
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Of each connection.
+    /// gRPC and HTTP/2 settings for every connection.
     pub grpc: grpc::Config,
-    /// `--max-txn-ops`.
+    /// Maximum number of operations in a transaction (`--max-txn-ops`).
     pub ops_max: usize,
-    /// A range that is answered in parts has parts of about this many bytes: `--max-request-bytes`.
+    /// Target size in bytes of each message of a `RangeStream` response (`--max-request-bytes`).
     pub chunk_len: u64,
-    /// The etcd version answered as: `3.6.16`.
+    /// The etcd version reported to clients, such as `3.6.16`.
     pub version: String,
-    /// Version of the stored data: `3.6.0`.
+    /// The storage version reported to clients, such as `3.6.0`.
     pub storage_version: String,
-    /// The quota in force.
+    /// The storage quota in bytes, or 0 if there is none.
     pub quota: i64,
-    /// What time it was outside.
+    /// The latest reading of the wall clock.
     pub clock: Clock,
-    /// Watchers.
+    /// Settings of the watch engine.
     pub watch: engine::watch::Config,
-    /// A stream that wants a leader ends when there was none for this long.
+    /// How long the member may be without a leader before it closes the watch streams that require one.
     pub leader_grace: Duration,
-    /// A certificate says who its user is (`--client-cert-auth`).
+    /// Whether the common name of a client certificate identifies the user (`--client-cert-auth`).
     pub knows_by_certificate: bool,
-    /// Tokens are signed; otherwise members remember them.
+    /// Signs and verifies JWTs. If `None`, simple tokens are used, which every member keeps in memory.
     pub jwt: Option<Arc<Jwt>>,
 }
 
-/// A call that waits for the replica.
-#[derive(Debug)]
-enum Waiting {
-    /// A write waits for its answer.
-    Write(Place),
-    /// `MemberAdd` waits for its answer, which names the new member.
-    Add(Place, Box<Member>),
-    /// `MoveLeader` waits for the new leader.
-    Leader(Place),
-    /// A compaction whose answer waits for reclaim as well.
-    Compaction(Place, Revision),
-    /// A request, whose message is held, waits until it can be served from the beginning; or `anew`, as if it had just
-    /// come, since it was not known who asks.
-    Again { place: Place, method: Method, anew: bool },
-    /// A password is being worked on.
-    Password(Place, Box<Asked>),
-    /// A read in slices found something cold.
-    Slice(Task),
-    /// An answer found a record cold.
-    Stream(Place),
-    /// The first request of a stream that keeps leases alive waits.
-    KeepAlive(Place),
-    /// What is said on a stream waits until it is known who began it.
-    Stranger(Place),
-    /// Somebody outside gRPC waits for a linearizable read.
-    Outside(u64),
-}
-
-impl Waiting {
-    /// Whose call it is.
-    fn place(&self) -> Option<Place> {
-        Some(match self {
-            Waiting::Write(place)
-            | Waiting::Add(place, _)
-            | Waiting::Leader(place)
-            | Waiting::Compaction(place, _)
-            | Waiting::Again { place, .. }
-            | Waiting::Password(place, _)
-            | Waiting::Slice(Task { place, .. })
-            | Waiting::Stream(place)
-            | Waiting::KeepAlive(place)
-            | Waiting::Stranger(place) => *place,
-            Waiting::Outside(_) => return None,
-        })
-    }
-}
-
-/// An answer on its way out.
-#[derive(Debug)]
-enum Outgoing {
-    /// One message.
-    Message(Encoder),
-    /// Many.
-    Snapshot(Box<Snapshot>),
-    /// The parts of a range, and the one that is being sent.
-    Chunks(Box<Chunks>, Option<Encoder>),
-}
-
-/// Where an answer goes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Place {
-    conn: ConnId,
-    call: grpc::CallId,
-}
-
-impl Place {
-    fn key(self) -> (u64, u64) {
-        (self.conn.0.to_u64(), self.call.to_u64())
-    }
-
-    fn of_key((conn, call): (u64, u64)) -> Place {
-        Place { conn: ConnId(Key::from_u64(conn)), call: grpc::CallId::from_u64(call) }
-    }
-}
-
-/// One connection.
+/// The state of one HTTP/2 connection.
 #[derive(Debug)]
 struct Connection {
     server: grpc::Server,
-    /// Its calls were admitted by another core.
+    /// Whether the connection was accepted as [`ConnKind::Internal`].
     is_own: bool,
-    /// In its certificate, if that says who its user is.
+    /// Common name of the client certificate, if client certificate authentication is enabled.
     common_name: Option<String>,
-    /// It is listed as dirty.
+    /// Whether the connection is in `Dispatcher::dirty`.
     dirty: bool,
-    /// What the ledger of all connections knows of it.
+    /// Bytes that the [`MemoryAccount`] currently attributes to this connection.
     noted_bytes: usize,
 }
 
-/// All connections of one core.
+/// Serves the gRPC calls of all client connections of one thread.
+///
+/// See the [module documentation](self) for how an event loop drives it.
 #[derive(Debug)]
 pub struct Front {
     config: Config,
-    /// Boxed: each is taken out whenever something is done with it.
+    /// Open connections. They are boxed because each one is moved out of the table while it is being worked
+    /// on.
     conns: Slab<Box<Connection>>,
+    /// Calls that wait for the replica or for a password job.
     waiting: Slab<Waiting>,
-    /// Reads that go on in the next slices, in turn.
+    /// Scans that are ready for their next slice, in round-robin order.
     tasks: VecDeque<Task>,
-    /// Messages of requests that wait. Their connections' ledgers know of them, and they go with their calls.
+    /// Messages of requests that are waiting. Each counts against the memory limit of its connection and is
+    /// removed when its call ends.
     held: BTreeMap<(u64, u64), Bytes>,
-    /// Answers on their way out.
+    /// Streamed responses that are being sent.
     answers: BTreeMap<(u64, u64), Sending>,
-    /// What the reads and answers under way need.
+    /// Revisions that scans and streamed responses still need.
     pins: Pins,
-    /// When stalled answers were looked for.
+    /// Time of the last check for stalled responses.
     looked_at: Option<Instant>,
-    /// Calls that are answered when reclaim is finished.
+    /// Calls that complete when reclaim has finished.
     finishing: Vec<Finishing>,
-    /// The pace of snapshots.
+    /// Rate limit shared by all snapshots of this thread.
     throttle: throttle::Throttle,
-    /// Those that wait for their next slice; who came last had least, and is first.
+    /// Snapshot tasks that wait for the rate limit. The task that was added last received the least of the
+    /// previous budget, so it is at the front.
     throttled: VecDeque<Task>,
-    /// Streams that keep leases alive.
+    /// Open `LeaseKeepAlive` streams.
     keep_alives: BTreeMap<(u64, u64), KeepAlive>,
-    /// Open calls of `Health/Watch`.
+    /// Open `Health/Watch` calls.
     health_watches: BTreeSet<(u64, u64)>,
     watches: Watches,
+    /// Connections that may have output to send.
     dirty: Vec<ConnId>,
-    /// Reads for others than gRPC clients that may go on now.
+    /// Results of completed internal operations, with their IDs.
     outside: VecDeque<(u64, Result<(), ApiError>)>,
+    /// Reusable buffer for encoding responses.
     scratch: Vec<u8>,
-    /// Streams whose clients are not known yet.
+    /// Request streams whose token cannot be resolved yet.
     strangers: BTreeMap<(u64, u64), Stranger>,
     ledger: Ledger,
-    /// The way to the replica's core, if this is another one.
+    /// Forwards calls to the replica thread. `None` on the replica thread itself.
     relay: Option<Relay>,
-    /// Whose call is being served, and the auth revision at which that was known; see `identity`.
+    /// User name of the call that is being served, and the auth revision at which it was authenticated. Every
+    /// code path must set this, through a function in `authn`, before it authorizes or proposes anything.
     caller: Option<(String, u64)>,
-    /// Where tokens are signed.
+    /// Verifies tokens if JWTs are enabled.
     signed: Option<jwt::Checker>,
-    /// Passwords to be worked on.
+    /// Password jobs that the event loop has not taken yet.
     passwords: VecDeque<PasswordWork>,
-    /// Those, and the ones that are being worked on.
+    /// Number of password jobs that are queued or running.
     passwords_waiting: usize,
-    /// Locks and elections to be served.
+    /// Lock and Election calls that the event loop has not taken yet.
     recipes: VecDeque<Recipe>,
-    /// Those under way, whose clients are there.
+    /// One guard for each Lock or Election call in progress. Removing the guard cancels the call.
     present: BTreeMap<(u64, u64), Presence>,
     tally: Rc<grpc::Tally>,
     operations: Operations,
@@ -283,7 +238,7 @@ pub struct Front {
 }
 
 impl Front {
-    /// No connections yet.
+    /// Creates a dispatcher with no connections.
     pub fn new(config: Config) -> Front {
         Front {
             watches: Watches::new(config.watch),
@@ -318,7 +273,7 @@ impl Front {
         }
     }
 
-    /// A connection was accepted, and its first bytes say HTTP/2.
+    /// Registers a newly accepted connection that has been identified as HTTP/2.
     pub fn accept(&mut self, now: Instant, wanted: Wanted) -> ConnId {
         let mut config = self.config.grpc;
         let is_own = wanted == Wanted::Own;
@@ -335,9 +290,15 @@ impl Front {
         ConnId(self.conns.insert(Box::new(connection)))
     }
 
-    /// Takes what it can of `input`; see [`grpc::Server`] for what may be left.
+    /// Consumes bytes from the front of `input` and serves the requests that they contain.
     ///
-    /// Errors: the connection is over (`Err(Some)`), after its output has been sent; or the process is.
+    /// Some bytes may remain in `input`; [`grpc::Server`] describes when. The caller must pass them again.
+    ///
+    /// # Errors
+    ///
+    /// The outer [`Fatal`] error means that stored data is corrupt and the process must stop. The inner
+    /// [`ConnectionError`] means that the connection has failed. The caller should send its remaining output
+    /// and then close it.
     pub fn handle_input(
         &mut self,
         now: Instant,
@@ -352,6 +313,8 @@ impl Front {
         outcome
     }
 
+    /// Handles every gRPC event in `input`. Each new call is admitted, and then either forwarded to the
+    /// replica thread or authenticated and dispatched here.
     fn poll_events(
         &mut self,
         now: Instant,
@@ -381,10 +344,10 @@ impl Front {
                     {
                         match relay.begin(place, method, metadata.has_leader(), &credentials) {
                             true => {
-                                // Whoever serves it may keep it for as long as the call waits.
-                                let waiting =
-                                    relay.send(place, message, true).unwrap_or(0).max(message.len());
-                                connection.server.charge(call, waiting);
+                                // The replica thread may hold the message for as long as the call waits, so
+                                // charge at least its length to the client's connection.
+                                let queued = relay.send(place, message, true).unwrap_or(0).max(message.len());
+                                connection.server.charge(call, queued);
                             }
                             false => drop(connection.server.finish(call, &forward::lost_status())),
                         }
@@ -433,10 +396,10 @@ impl Front {
                 }
                 grpc::Event::Message { call, method, message } => {
                     let place = Place { conn, call };
-                    if let Some(waiting) =
+                    if let Some(queued) =
                         self.relay.as_mut().and_then(|relay| relay.send(place, message, false))
                     {
-                        connection.server.charge(call, waiting);
+                        connection.server.charge(call, queued);
                         continue;
                     }
                     let method = route::method_of(method);
@@ -455,65 +418,71 @@ impl Front {
                     self.answers.remove(&Place { conn, call }.key());
                     self.held.remove(&Place { conn, call }.key());
                     self.present.remove(&Place { conn, call }.key());
-                    self.finishing.retain(|waiting| waiting.place != Place { conn, call });
+                    self.finishing.retain(|waiter| waiter.place != Place { conn, call });
                     self.cancel_call(Place { conn, call });
                 }
             }
         }
     }
 
-    /// The limit that turned something of the connection's away since this was last asked, by its name in
-    /// [`abuse`](crate::h2::abuse).
+    /// Returns and clears the name of the limit in [`abuse`](crate::h2::abuse) that the connection has
+    /// exceeded since the previous call, if any.
     pub fn take_limit(&mut self, conn: ConnId) -> Option<&'static str> {
         self.conns.entry(conn.0)?.server.take_limit()
     }
 
-    /// A turn begins: calls answered in it take until now.
+    /// Marks the start of an event-loop iteration. Calls that complete during the iteration use `now` as
+    /// their end time in latency metrics.
     pub fn begin_turn(&mut self, now: Instant) {
         self.tally.advance(now);
     }
 
-    /// What time it is outside; somebody may have set the world's clock.
+    /// Updates the wall clock reading, which picks up any adjustment of the system clock.
     pub fn set_clock(&mut self, clock: Clock) {
         self.config.clock = clock;
     }
 
-    /// The quota in force; 0 is none.
+    /// Returns the storage quota in bytes, or 0 if there is none.
     pub fn quota(&self) -> i64 {
         self.config.quota
     }
 
-    /// What all calls add up to.
+    /// Returns the gRPC statistics of all client connections. Internal connections are not included.
     pub fn tally(&self) -> &grpc::Tally {
         &self.tally
     }
 
-    /// How many operations of each kind there were.
+    /// Returns the number of KV operations of each kind that this dispatcher has served.
     pub fn operations(&self) -> Operations {
         self.operations
     }
 
-    /// Calls by what their clients' libraries say they are.
+    /// Returns the number of calls per client API version.
     pub fn versions(&self) -> &Versions {
         &self.versions
     }
 
-    /// Calls of `Defragment` that wait for reclaim.
+    /// Returns the number of `Defragment` calls that are waiting for reclaim.
     pub fn defragments(&self) -> usize {
-        self.finishing.iter().filter(|waiting| waiting.is_defragment()).count()
+        self.finishing.iter().filter(|waiter| waiter.is_defragment()).count()
     }
 
-    /// The next connection that was ended for what all hold together; the driver closes it once its output has gone.
+    /// Returns the next connection that was evicted because all connections together used too much memory.
+    /// The caller must send its remaining output and then close it.
     pub fn poll_ended(&mut self) -> Option<ConnId> {
         self.ledger.poll_ended()
     }
 
-    /// Whether the connection takes more input before its output has gone.
+    /// Returns whether the connection accepts more input before its pending output has been sent.
     pub fn wants_input(&mut self, conn: ConnId) -> bool {
         self.conns.entry(conn.0).is_some_and(|connection| connection.server.wants_input())
     }
 
-    /// The replica has news.
+    /// Handles an event from the replica by responding to or resuming the call that was waiting for it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if stored data that the call needs is corrupt.
     pub fn on_event(&mut self, now: Instant, event: Event, backend: &mut impl Backend) -> Result<(), Fatal> {
         let (call, outcome, passage) = match event {
             Event::Answer { call, answer, passage } => (call, Some(answer), passage),
@@ -564,7 +533,7 @@ impl Front {
                 self.deliver(place, answer, backend)
             }
             (Waiting::Again { place, method, anew }, None) => {
-                // It went with its call, or that one with its connection.
+                // The message is gone if the call was cancelled or its connection was closed.
                 let Some(message) = self.held.remove(&place.key()) else { return Ok(()) };
                 let known = self.identify_again(now, place, method, backend);
                 self.with(place, |front, server| {
@@ -584,56 +553,27 @@ impl Front {
                 server.want_writable(place.call);
                 Ok(())
             }),
-            (waiting, outcome) => unreachable!("{outcome:?} for {waiting:?}"),
+            (waiting, outcome) => {
+                unreachable!("unexpected replica event {outcome:?} for pending call {waiting:?}")
+            }
         }
     }
 
-    /// Notes for a call when it went on, and when it was durable.
+    /// Records when a call's write reached the WAL (or its read resumed) and when the write became durable,
+    /// for the slow request log.
     fn note_passage(&mut self, place: Place, passage: Passage) {
         let connection = self.conns.entry(place.conn.0);
         let stages = connection.and_then(|connection| connection.server.stages(place.call));
-        // What a long answer finds cold on its way out delays no stage before that.
+        // Cache misses of a streamed response also arrive here. They occur after the response has started and
+        // must not change the times of earlier stages.
         if let Some(stages) = stages.filter(|stages| stages.answered.is_none()) {
             stages.started = passage.logged.or(stages.started);
             stages.durable = passage.durable.or(stages.durable);
         }
     }
 
-    fn deliver(
-        &mut self,
-        place: Place,
-        answer: Result<engine::response::Response, ApiError>,
-        backend: &mut impl Backend,
-    ) -> Result<(), Fatal> {
-        let served = match answer {
-            Ok(answer) => dispatch::Served::Answer(answer),
-            Err(error) => dispatch::Served::Refused(error.into()),
-        };
-        self.deliver_served(place, served, backend)
-    }
-
-    fn deliver_served(
-        &mut self,
-        place: Place,
-        served: dispatch::Served,
-        backend: &mut impl Backend,
-    ) -> Result<(), Fatal> {
-        self.with(place, |front, server| front.settle(place, served, server, backend))
-    }
-
-    /// A request waits for the replica, and its message with it.
-    fn hold(&mut self, place: Place, method: Method, message: &[u8]) -> Key {
-        self.held.insert(place.key(), Bytes::copy_from_slice(message));
-        self.waiting.insert(Waiting::Again { place, method, anew: false })
-    }
-
-    /// It does not wait after all.
-    fn unhold(&mut self, place: Place, key: Key) {
-        self.waiting.remove(key);
-        self.held.remove(&place.key());
-    }
-
-    /// Works on a connection that may be gone; then so is what was to be done.
+    /// Runs `work` with the gRPC server of a call's connection. Does nothing if the call or the connection
+    /// has ended.
     fn with(
         &mut self,
         place: Place,
@@ -646,7 +586,9 @@ impl Front {
         outcome
     }
 
-    /// Begins a linearizable read for somebody outside gRPC; [`Front::poll_outside`] says when it is done.
+    /// Starts a linearizable read on behalf of the server itself, for example for a health check.
+    ///
+    /// [`Dispatcher::poll_internal`] returns `id` with the result.
     pub fn read_outside(&mut self, now: Instant, id: u64, replica: &mut Replica) {
         let key = self.waiting.insert(Waiting::Outside(id));
         if replica.read_index(now, CallId(key.to_u64())) == ReadStart::Ready {
@@ -655,7 +597,9 @@ impl Front {
         }
     }
 
-    /// Compacts for somebody outside gRPC; [`Front::poll_outside`] says how it went.
+    /// Proposes a compaction at `revision` on behalf of the server itself.
+    ///
+    /// [`Dispatcher::poll_internal`] returns `id` with the result.
     pub fn compact_outside(&mut self, now: Instant, id: u64, revision: Revision, replica: &mut Replica) {
         let key = self.waiting.insert(Waiting::Outside(id));
         let compact = Write::Compact(Compact { revision: revision.0, physical: false });
@@ -665,18 +609,22 @@ impl Front {
         }
     }
 
-    /// Compares what this member stores with what the others do; [`Front::poll_outside`] says whether it is the same.
+    /// Starts the initial corruption check, which compares this member's data with that of the other members.
+    ///
+    /// [`Dispatcher::poll_internal`] returns `id` with the result, which is [`ApiError::Corrupt`] if the data
+    /// differs.
     pub fn compare_outside(&mut self, id: u64, replica: &mut Replica) {
         let key = self.waiting.insert(Waiting::Outside(id));
         replica.compare_at_start(CallId(key.to_u64()));
     }
 
-    /// The next read or compaction for somebody outside gRPC that is done.
+    /// Returns the ID and result of the next completed internal read, compaction or corruption check.
     pub fn poll_outside(&mut self) -> Option<(u64, Result<(), ApiError>)> {
         self.outside.pop_front()
     }
 
-    /// The next connection with something to send; it is named once until it is touched again.
+    /// Returns the next connection that may have output to send. A connection is returned once, and again
+    /// only after further activity on it.
     pub fn poll_dirty(&mut self) -> Option<ConnId> {
         let conn = self.dirty.pop()?;
         if let Some(connection) = self.conns.entry(conn.0) {
@@ -685,14 +633,21 @@ impl Front {
         Some(conn)
     }
 
-    /// Whether a connection has something to send, or may have.
+    /// Returns whether [`Dispatcher::poll_dirty`] would return a connection.
     pub fn has_dirty(&self) -> bool {
         !self.dirty.is_empty()
     }
 
-    /// Fills long answers as windows allow, by at most `room` bytes or little more, and gives what there is to send. What
-    /// was filled is taken from `room`; a connection that has none left is named again by [`Front::poll_dirty`], so that
-    /// all that have long answers get on alike and none keeps the driver for itself.
+    /// Encodes more of the connection's streamed responses and returns all bytes that are ready to send.
+    ///
+    /// Encoding is limited by the flow-control windows and by `bytes_left`, which it may exceed slightly. The
+    /// encoded bytes are subtracted from `bytes_left`. If that reaches zero, [`Dispatcher::poll_dirty`]
+    /// returns the connection again. Connections with large responses therefore progress at the same rate,
+    /// and none monopolizes the event loop.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if stored data that a response needs is corrupt.
     pub fn output(
         &mut self,
         conn: ConnId,
@@ -714,12 +669,14 @@ impl Front {
         Ok(self.conns.entry(conn.0).map_or(&[], |connection| connection.server.output()))
     }
 
-    /// Whether there is something to send that is no long answer.
+    /// Returns whether the connection's output buffer holds any bytes. Parts of streamed responses that have
+    /// not been encoded yet do not count.
     pub fn has_output(&mut self, conn: ConnId) -> bool {
         self.conns.entry(conn.0).is_some_and(|connection| !connection.server.output().is_empty())
     }
 
-    /// The socket took this much.
+    /// Discards the first `bytes` bytes of the connection's output after they have been written to the
+    /// socket.
     pub fn consume_output(&mut self, now: Instant, conn: ConnId, bytes: usize) {
         if let Some(connection) = self.conns.entry(conn.0) {
             connection.server.consume_output(now, bytes);
@@ -727,7 +684,7 @@ impl Front {
         }
     }
 
-    /// The connection is closed; its calls are cancelled.
+    /// Removes a closed connection and cancels all of its calls.
     pub fn close(&mut self, conn: ConnId) {
         if let Some(mut gone) = self.conns.remove(conn.0) {
             gone.server.on_closed();
@@ -740,14 +697,15 @@ impl Front {
         self.cancel_calls_of(conn);
     }
 
-    /// Begins a graceful end of all connections of clients.
+    /// Starts a graceful shutdown of all client connections, and ends all `Watch` and `Health/Watch` streams.
     pub fn shutdown(&mut self, now: Instant) {
         self.stop_watches();
         self.stop_health_watches();
         self.shut_down(now, false);
     }
 
-    /// The same for those of other cores, once their clients are gone.
+    /// Starts a graceful shutdown of the internal connections. Call it after the clients of the frontend
+    /// threads have disconnected.
     pub fn shutdown_own(&mut self, now: Instant) {
         self.shut_down(now, true);
     }
@@ -761,29 +719,35 @@ impl Front {
         }
     }
 
-    /// Whether the connection may be closed: it was shut down, and nothing is under way on it.
+    /// Returns whether the connection can be closed: it has been shut down and has no calls in progress. Also
+    /// returns `true` for an unknown connection.
     pub fn is_drained(&mut self, conn: ConnId) -> bool {
         self.conns.entry(conn.0).is_none_or(|connection| connection.server.is_drained())
     }
 
-    /// What a connection holds that grows with what its client sends or does not read.
+    /// Returns the bytes that the connection holds because of its client, such as partial requests and unread
+    /// responses.
     pub fn waiting_bytes(&mut self, conn: ConnId) -> usize {
         self.conns.entry(conn.0).map_or(0, |connection| connection.server.waiting_bytes())
     }
 
-    /// When the connection must hear of time.
+    /// Returns the time at which [`Dispatcher::handle_timeout`] must next be called for the connection.
     pub fn next_timeout(&mut self, conn: ConnId) -> Option<Instant> {
         self.conns.entry(conn.0)?.server.next_timeout()
     }
 
-    /// Time has passed for a connection. Errors end it.
+    /// Runs the connection's timers and cancels the calls whose deadline has passed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ConnectionError`] if the connection itself has timed out. The caller must close it.
     pub fn handle_timeout(&mut self, now: Instant, conn: ConnId) -> Result<(), ConnectionError> {
         self.touch(conn);
         let Some(connection) = self.conns.entry(conn.0) else { return Ok(()) };
         if !connection.server.handle_timeout(now)? {
             return Ok(());
         }
-        // Calls past their deadline take their answers with them.
+        // At least one call has passed its deadline. Release the state of every call that has ended.
         drop_of(&mut self.answers, conn, |call| connection.server.is_live(call));
         drop_of(&mut self.held, conn, |call| connection.server.is_live(call));
         drop_of(&mut self.strangers, conn, |call| connection.server.is_live(call));
@@ -792,22 +756,22 @@ impl Front {
             relay.cancel_of(conn, |call| connection.server.is_live(call));
         }
         self.finishing
-            .retain(|waiting| waiting.place.conn != conn || connection.server.is_live(waiting.place.call));
+            .retain(|waiter| waiter.place.conn != conn || connection.server.is_live(waiter.place.call));
         self.close_dead_watches(conn);
         Ok(())
     }
 
-    /// Connections open.
+    /// Returns the number of open connections.
     pub fn len(&self) -> usize {
         self.conns.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no open connections.
     pub fn is_empty(&self) -> bool {
         self.conns.is_empty()
     }
 
-    /// Whether reads or watchers wait for their next slice.
+    /// Returns whether scans or watchers have work left, in which case the event loop should not sleep.
     pub fn has_slices(&self) -> bool {
         !self.tasks.is_empty() || self.watches.has_more
     }
@@ -820,11 +784,13 @@ impl Front {
         }
     }
 
-    /// Takes a connection out of its place while it is worked on, so that the rest of the front stays at hand.
+    /// Moves a connection out of the table, so that it and the dispatcher can both be borrowed mutably. The
+    /// caller must return it with [`Dispatcher::restore_connection`].
     fn take(&mut self, conn: ConnId) -> Option<Box<Connection>> {
         self.conns.remove_for(conn.0)
     }
 
+    /// Returns a connection to the table, marks it dirty, and enforces the memory limit.
     fn put_back(&mut self, conn: ConnId, mut connection: Box<Connection>) {
         let is_over = self.ledger.settle(&mut connection);
         self.conns.restore(conn.0, connection);
@@ -840,21 +806,12 @@ impl Front {
     }
 }
 
-/// Gives up what is kept for the calls of a connection, but for those to `keep`.
-fn drop_of<T>(kept: &mut BTreeMap<(u64, u64), T>, conn: ConnId, keep: impl Fn(grpc::CallId) -> bool) {
-    let number = conn.0.to_u64();
-    let all = kept.range((number, 0)..=(number, u64::MAX)).map(|(&key, _)| key);
-    let gone: Vec<_> = all.filter(|&(_, call)| !keep(grpc::CallId::from_u64(call))).collect();
-    for key in gone {
-        kept.remove(&key);
-    }
-}
-
-/// The route table as the gRPC layer asks for it: methods that are built.
+/// Resolves a service and method name for the gRPC layer. A method that is in the route table but is not
+/// implemented is reported as unknown.
 pub fn lookup(service: &str, method: &str) -> grpc::Lookup {
     match route::find_parts(service, method) {
         Some((row, route)) if dispatch::is_built(route.method) => {
-            let row = u16::try_from(row).expect("the table has fewer rows");
+            let row = u16::try_from(row).expect("the route table has fewer than 65,536 rows");
             let kind = match route.kind {
                 Kind::Unary | Kind::ServerStream => grpc::MethodKind::OneMessage,
                 Kind::BidiStream => grpc::MethodKind::Streaming,

@@ -1,106 +1,97 @@
-//! Reads that take more than a slice, and answers that take more than one send.
+//! Scans: reads that may visit too many keys to finish in one event-loop iteration.
+//!
+//! Ranges over several keys, read-only transactions, `HashKV`, the sizing of a snapshot and the listing of a
+//! lease's keys are queued as [`ScanTask`]s. In each iteration, [`Dispatcher::run_scans`] gives them one
+//! bounded slice each, in round-robin order. After a cache miss, a task leaves the queue until the data has
+//! been loaded. The result of a finished scan is sent by `response`.
 
 use std::time::Instant;
 
 use engine::apply::read_txn::ReadTxn;
-use engine::mvcc::Cold;
 use engine::mvcc::hash::HashTask;
-use engine::mvcc::history::cold::ASKED_MIN;
 use engine::mvcc::range::{Progress, RangeTask};
-use engine::mvcc::range_stream::Chunks;
 use engine::mvcc::scan::Budget;
 use engine::replica::view::Backend;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
-use engine::types::Seq;
+use engine::types::Revision;
 
 use super::dispatch::Served;
 use super::handlers::lease::Listing;
-use super::pins::{self, Pin, Sending};
-use super::{Front, Outgoing, Place, Waiting};
-use crate::api::encoder::{Encoder, Fill};
+use super::pins::Pin;
+use super::{Front, Place, Waiting};
 use crate::api::maintenance;
-use crate::api::records::{self, RecordRef, Records};
-use crate::api::snapshot::{Next, Snapshot};
-use crate::grpc::{self, Status};
+use crate::api::snapshot::Snapshot;
+use crate::grpc;
 
-/// Records a long list looks up at a time.
-const WALK_BATCH: usize = 256;
-
-/// Records looked at behind one that is cold: half of those that stay in memory however long they are.
-const PREFETCH_MAX: usize = ASKED_MIN / 2;
-
-/// Bytes of them that are read: long ones are copied for a while, and whoever puts something waits for that.
-const PREFETCH_BYTES_MAX: usize = 256 << 10;
-
-/// Keys that one read may pass before the next one has its turn,
+/// Maximum number of keys that one scan visits before the next scan runs.
 const SLICE: u32 = 1024;
 
-/// and what a read costs beside them.
+/// Fixed cost of a slice, in keys. It is charged in addition to the keys visited.
 const SLICE_COST: u32 = 16;
 
-/// Keys the long answers of a connection may pass in one turn: with a filter, many are passed for each one sent.
-const WALK_BUDGET: Budget = Budget(4 * Budget::SLICE.0);
-
-/// A read in slices.
+/// A scan in progress.
 #[derive(Debug)]
 pub struct Task {
     pub place: Place,
     pub work: Work,
-    /// The revision it reads; an answer under way has a pin of its own.
+    /// Pins the revision that the scan reads. A streamed response has its own pin.
     pub _pin: Option<Pin>,
 }
 
 impl Task {
-    /// Work that names no record of the past.
+    /// Creates a task without a pin, for work that needs no old revision or that is pinned elsewhere.
     pub fn of_now(place: Place, work: Work) -> Task {
         Task { place, work, _pin: None }
     }
 }
 
-/// What is read.
+/// The work that a [`ScanTask`] performs.
 #[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "a task is boxed as a whole")]
+#[allow(clippy::large_enum_variant, reason = "the state of every variant is already boxed")]
 pub enum Work {
-    /// A range of several keys.
+    /// A range over several keys.
     Range(Box<RangeTask>),
-    /// A transaction that only reads.
+    /// A read-only transaction.
     Txn(Box<ReadTxn>),
-    /// A hash of all keys.
+    /// A `HashKV` computation over all keys.
     Hash(Box<HashTask>),
-    /// The length of a snapshot.
+    /// Computing the size of a snapshot before it is sent.
     Count(Box<Snapshot>),
-    /// The keys of a lease.
+    /// Listing the keys attached to a lease.
     Lease(Box<Listing>),
-    /// A long answer whose walk used up its turn.
+    /// Not a read: resumes a streamed response or a watch stream that used up its budget in an earlier
+    /// iteration.
     Resume,
 }
 
-/// The member's records as answers want them.
-pub struct Stored<'a, B>(pub &'a B);
-
-impl<B: Backend> Records for Stored<'_, B> {
-    fn record(&self, seq: Seq) -> Result<RecordRef<'_>, records::Cold> {
-        match self.0.view().history.record(seq) {
-            Ok(Some(record)) => Ok(RecordRef { wire: record.wire() }),
-            Ok(None) => unreachable!("record {seq} was reclaimed under an answer that names it"),
-            Err(_) => Err(records::Cold(seq)),
-        }
-    }
-}
-
 impl Front {
-    /// Whether reads are under way that take several turns. Watchers make none: what they are told is as urgent as a write.
+    /// Queues a scan and pins the revision that it reads. The first slice runs in the next call of
+    /// [`Dispatcher::run_scans`].
+    pub(super) fn begin(&mut self, place: Place, revision: Revision, work: Work) -> Served {
+        let pin = Some(self.pins.pin(revision));
+        self.tasks.push_back(Task { place, work, _pin: pin });
+        Served::Later
+    }
+
+    /// Returns whether any scan or streamed response is in progress. Watch streams do not count, because
+    /// delivering events is as urgent as serving writes.
     pub fn has_long_reads(&self) -> bool {
         !self.answers.is_empty() || self.tasks.iter().any(|task| !matches!(task.work, Work::Resume))
     }
 
-    /// When snapshots that have had their slice want [`Front::run_slices`] again.
+    /// Returns when [`Dispatcher::run_scans`] must be called again for snapshots that are waiting for the
+    /// rate limit, or `None` if no such timer is needed.
     pub fn next_slice_at(&self) -> Option<Instant> {
         self.throttle.next_slice_at().filter(|_| !self.throttled.is_empty())
     }
 
-    /// Runs a few slices, of each read in turn, until they have used up `budget`.
+    /// Runs at most one slice of each queued scan, in round-robin order, until `budget` (in keys) is used up.
+    /// Also responds to the calls for which reclaim has finished.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if stored data that a scan needs is corrupt.
     pub fn run_slices(
         &mut self,
         now: Instant,
@@ -116,20 +107,27 @@ impl Front {
             if left == 0 {
                 break;
             }
-            let task = self.tasks.pop_front().expect("as many as there were");
+            let task = self.tasks.pop_front().expect("the loop runs at most once per queued scan");
             let place = task.place;
-            // A connection that is gone, or a call, takes its read with it.
+            // If the call has ended, the closure does not run and the task is dropped.
             let mut slot = Some(task);
             let slice = left.min(SLICE);
             let mut budget = Budget(slice);
             self.with(place, |front, server| {
-                front.run_slice(now, slot.take().expect("run once"), &mut budget, server, backend)
+                front.run_slice(
+                    now,
+                    slot.take().expect("the closure runs at most once"),
+                    &mut budget,
+                    server,
+                    backend,
+                )
             })?;
             left = left.saturating_sub(slice - budget.0 + SLICE_COST);
         }
         Ok(())
     }
 
+    /// Advances one scan, and then responds, requeues the task, or starts loading the data that it missed.
     fn run_slice(
         &mut self,
         now: Instant,
@@ -158,7 +156,9 @@ impl Front {
             }
             Work::Count(snapshot) => match snapshot.count(&backend.view(), &mut self.throttle.budget) {
                 Ok(Progress::Done(())) => {
-                    let Work::Count(snapshot) = task.work else { unreachable!("matched just now") };
+                    let Work::Count(snapshot) = task.work else {
+                        unreachable!("the task was just matched as a snapshot")
+                    };
                     return self.settle(task.place, Served::Snapshot(snapshot), server, backend);
                 }
                 Ok(Progress::More) => {
@@ -190,220 +190,11 @@ impl Front {
         }
     }
 
-    /// A snapshot has had its slice.
-    fn wait_for_slice(&mut self, task: Task) {
+    /// Requeues a snapshot task that has used up its budget. The task waits if the rate limit is active.
+    pub(super) fn wait_for_slice(&mut self, task: Task) {
         match self.throttle.next_slice_at() {
             Some(_) => self.throttled.push_front(task),
             None => self.tasks.push_back(task),
         }
     }
-
-    /// Begins an answer that is sent piece by piece.
-    pub(super) fn begin_answer(
-        &mut self,
-        place: Place,
-        answer: Response,
-        server: &mut grpc::Server,
-        backend: &impl Backend,
-    ) {
-        let pin = self.pins.pin(pins::oldest_named(&answer));
-        let encoder = Encoder::new(Front::origin(backend), answer);
-        if !server.begin_message(place.call, encoder.encoded_len()) {
-            return;
-        }
-        server.charge(place.call, encoder.memory_bytes());
-        if encoder.remaining() == 0 {
-            server.finish(place.call, &Status::OK);
-        } else {
-            self.answers.insert(place.key(), Sending::new(Outgoing::Message(encoder), pin));
-        }
-    }
-
-    /// Gives each long answer of a connection as much as its windows allow, and all of them `room` bytes at most.
-    pub(super) fn fill_answers(
-        &mut self,
-        conn: super::ConnId,
-        server: &mut grpc::Server,
-        backend: &mut impl Backend,
-        room_left: &mut usize,
-    ) -> Result<(), Fatal> {
-        let mut walk_budget = WALK_BUDGET;
-        while *room_left > 0
-            && let Some((call, offered)) = server.poll_writable()
-        {
-            let (room, before) = (offered.min(*room_left), server.output().len());
-            self.fill_call(Place { conn, call }, room, &mut walk_budget, server, backend)?;
-            let filled = server.output().len() - before;
-            *room_left = room_left.saturating_sub(filled);
-        }
-        Ok(())
-    }
-
-    /// Gives the long answer of a call `room` bytes.
-    fn fill_call(
-        &mut self,
-        place: Place,
-        room: usize,
-        walk_budget: &mut Budget,
-        server: &mut grpc::Server,
-        backend: &mut impl Backend,
-    ) -> Result<(), Fatal> {
-        let Some(mut sending) = self.answers.remove(&place.key()) else {
-            if let Some(relay) = &mut self.relay {
-                relay.release(place);
-            }
-            return self.fill_watch(place, room, server, backend);
-        };
-        let before = server.output().len();
-        let complete = match &mut sending.outgoing {
-            Outgoing::Message(encoder) => self.fill(place, encoder, room, walk_budget, server, backend)?,
-            Outgoing::Snapshot(snapshot) => self.stream(place, snapshot, room, server, backend)?,
-            Outgoing::Chunks(chunks, message) => {
-                let is_sent = match message {
-                    Some(encoder) => self.fill(place, encoder, room, walk_budget, server, backend)?,
-                    None => true,
-                };
-                is_sent && self.begin_chunk(place, chunks, message, walk_budget, server, backend)?
-            }
-        };
-        if complete {
-            server.finish(place.call, &Status::OK);
-        } else {
-            sending.moved |= server.output().len() > before;
-            self.answers.insert(place.key(), sending);
-        }
-        Ok(())
-    }
-
-    /// Begins the next part of a range, if it is at hand. True when there is none.
-    fn begin_chunk(
-        &mut self,
-        place: Place,
-        chunks: &mut Chunks,
-        message: &mut Option<Encoder>,
-        walk_budget: &mut Budget,
-        server: &mut grpc::Server,
-        backend: &mut impl Backend,
-    ) -> Result<bool, Fatal> {
-        *message = None;
-        match chunks.advance(&backend.view(), walk_budget) {
-            Ok(Progress::Done(None)) => return Ok(true),
-            Ok(Progress::Done(Some(chunk))) => {
-                let encoder = Encoder::of_chunk(Front::origin(backend), chunk);
-                if !server.begin_message(place.call, encoder.encoded_len()) {
-                    return Ok(true);
-                }
-                server.charge(place.call, encoder.memory_bytes());
-                *message = Some(encoder);
-            }
-            Ok(Progress::More) => self.tasks.push_back(Task::of_now(place, Work::Resume)),
-            Err(cold) => {
-                let key = self.waiting.insert(Waiting::Stream(place));
-                backend.fetch(&cold, CallId(key.to_u64()))?;
-            }
-        }
-        Ok(false)
-    }
-
-    /// Adds `room` bytes, if they are at hand. True when the answer is complete.
-    fn fill(
-        &mut self,
-        place: Place,
-        encoder: &mut Encoder,
-        mut room: usize,
-        walk_budget: &mut Budget,
-        server: &mut grpc::Server,
-        backend: &mut impl Backend,
-    ) -> Result<bool, Fatal> {
-        loop {
-            self.scratch.clear();
-            let fill = encoder.fill(&Stored(backend), &mut self.scratch, room);
-            room -= self.scratch.len();
-            if !self.scratch.is_empty() {
-                let scratch = &self.scratch;
-                server.push_chunk(place.call, |out| out.extend_from_slice(scratch));
-            }
-            match fill {
-                Fill::Done => return Ok(true),
-                Fill::Full => return Ok(false),
-                Fill::Cold(seq) => {
-                    self.wait_for_record(place, seq, backend)?;
-                    prefetch(encoder.upcoming(), backend)?;
-                    return Ok(false);
-                }
-                Fill::WalkBatch => {
-                    let list = encoder.walk().expect("a walk asked for its batch");
-                    match list.next(&backend.view(), WALK_BATCH, walk_budget) {
-                        Ok(batch) if batch.is_empty() => {
-                            self.tasks.push_back(Task::of_now(place, Work::Resume));
-                            return Ok(false);
-                        }
-                        Ok(batch) => encoder.feed(&batch),
-                        Err(cold) => {
-                            let key = self.waiting.insert(Waiting::Stream(place));
-                            backend.fetch(&cold, CallId(key.to_u64()))?;
-                            return Ok(false);
-                        }
-                    }
-                }
-            }
-        }
-    }
-
-    /// Sends messages of about `room` bytes, if they are at hand. True when the last one is sent.
-    fn stream(
-        &mut self,
-        place: Place,
-        snapshot: &mut Snapshot,
-        mut room: usize,
-        server: &mut grpc::Server,
-        backend: &mut impl Backend,
-    ) -> Result<bool, Fatal> {
-        loop {
-            match snapshot.next(&backend.view(), &mut self.throttle.budget) {
-                Ok(Next::Message(message)) => {
-                    room = room.saturating_sub(message.len());
-                    server.send_message(place.call, |out| out.extend_from_slice(&message));
-                }
-                Ok(Next::Later) => {
-                    self.wait_for_slice(Task::of_now(place, Work::Resume));
-                    return Ok(false);
-                }
-                Ok(Next::End) => return Ok(true),
-                Err(cold) => {
-                    let key = self.waiting.insert(Waiting::Stream(place));
-                    backend.fetch(&cold, CallId(key.to_u64()))?;
-                    return Ok(false);
-                }
-            }
-            if room == 0 {
-                server.want_writable(place.call);
-                return Ok(false);
-            }
-        }
-    }
-
-    /// Has a record brought in for an answer that waits for it.
-    fn wait_for_record(&mut self, place: Place, seq: Seq, backend: &mut impl Backend) -> Result<(), Fatal> {
-        let key = self.waiting.insert(Waiting::Stream(place));
-        let cold = match backend.view().history.record(seq) {
-            Err(cold) => cold,
-            Ok(_) => Cold::Record(seq),
-        };
-        backend.fetch(&cold, CallId(key.to_u64()))
-    }
-}
-
-/// Has the cold ones of the records that come next brought in, at depth, for nobody in particular.
-pub(super) fn prefetch(seqs: &[Seq], backend: &mut impl Backend) -> Result<(), Fatal> {
-    let mut left = PREFETCH_BYTES_MAX;
-    for &seq in seqs.iter().take(PREFETCH_MAX) {
-        let history = backend.view().history;
-        let Err(cold) = history.record(seq) else { continue };
-        // Where a chunk's table is missing, that is what is read.
-        let Some(rest) = left.checked_sub(history.cold_len(seq).unwrap_or(0)) else { break };
-        left = rest;
-        backend.fetch(&cold, CallId::NOBODY)?;
-    }
-    Ok(())
 }

@@ -1,7 +1,8 @@
-//! Calls whose client sends a stream of messages: to which service each message goes, and what becomes of it.
+//! Calls with a request stream (`Watch` and `LeaseKeepAlive`): routes each message to its handler.
 //!
-//! A client may have its token from another member, which is further ahead. Then its stream begins as that of a stranger, and what
-//! it says waits for a linearizable read: every token there was is known by then.
+//! A client may have obtained its token from another member that has applied more of the log than this one.
+//! Its stream then starts as a [`StreamAwaitingAuth`], and its messages are buffered until a read index is
+//! reached. By then this member knows every token that existed when the stream was opened.
 
 use std::time::Instant;
 
@@ -15,24 +16,25 @@ use crate::api::Refusal;
 use crate::api::route::Method;
 use crate::grpc::{self, Code, Status};
 
-/// What a streaming call does next.
+/// The action that a handler requests for a streaming call.
 #[derive(Debug)]
 pub enum Streamed {
-    /// It waits.
+    /// Nothing needs to be sent now.
     Nothing,
-    /// It sends an encoded message, and stays open.
+    /// Send this encoded message and keep the stream open.
     Message(Vec<u8>),
-    /// It has something to send as soon as windows allow.
+    /// Ask the handler for output as soon as the flow-control windows allow.
     Writable,
-    /// It is over.
+    /// End the call with this status.
     End(Status),
 }
 
-/// Answers of one call that may wait for its windows: a client that asks and does not listen is cut off.
+/// Maximum bytes of responses that one call may queue while its flow-control window is closed. A client that
+/// keeps sending requests without reading the responses has its call aborted.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
-const SLOW_TEXT: &str = "the client does not read its answers";
+const SLOW_TEXT: &str = "too many messages are queued on this stream; the client must read its responses";
 
-/// Does with the call what was decided.
+/// Carries out a handler's [`StreamAction`] on the call.
 pub fn settle(place: Place, streamed: Streamed, server: &mut grpc::Server) {
     match streamed {
         Streamed::Nothing => {}
@@ -49,11 +51,12 @@ pub fn settle(place: Place, streamed: Streamed, server: &mut grpc::Server) {
     }
 }
 
-/// What a stranger may say, with what it costs to keep each message.
+/// Maximum bytes buffered for a stream that awaits authentication, including the overhead of each message.
 const STRANGER_BYTES_MAX: usize = 1 << 20;
+/// Estimated memory overhead of buffering one message.
 const MESSAGE_COST: usize = 64;
 
-/// A streaming call whose client is not known yet.
+/// A streaming call whose token cannot be resolved until a read index is reached, with its buffered messages.
 #[derive(Debug)]
 pub struct Stranger {
     method: Method,
@@ -63,7 +66,8 @@ pub struct Stranger {
 }
 
 impl Front {
-    /// A streaming call was admitted.
+    /// Opens an admitted streaming call. Invalid credentials do not fail it here, because the handlers
+    /// authenticate its individual messages.
     pub(super) fn open_call(
         &mut self,
         now: Instant,
@@ -85,11 +89,12 @@ impl Front {
         match method {
             Method::Watch => self.open_watch(now, place, requires_leader, credentials),
             Method::LeaseKeepAlive => self.open_keep_alive(place, credentials),
-            method => unreachable!("{method:?} takes one message"),
+            method => unreachable!("method {method:?} has no request stream"),
         }
     }
 
-    /// A streaming call has sent its next message.
+    /// Passes the next request message of a stream to its handler, or buffers it if the stream awaits
+    /// authentication.
     pub(super) fn take_message(
         &mut self,
         now: Instant,
@@ -110,11 +115,12 @@ impl Front {
         Ok(match method {
             Method::Watch => self.take_watch_request(now, place, message, backend),
             Method::LeaseKeepAlive => self.take_keep_alive(now, place, message, backend.replica())?,
-            method => unreachable!("{method:?} takes one message"),
+            method => unreachable!("method {method:?} has no request stream"),
         })
     }
 
-    /// What a streaming call's messages left here, for as long as it goes on.
+    /// Returns the bytes retained from a stream's requests: its buffered messages, or the keys of its
+    /// watchers.
     pub(super) fn kept_bytes(&self, place: Place) -> usize {
         match self.strangers.get(&place.key()) {
             Some(stranger) => stranger.bytes,
@@ -122,7 +128,8 @@ impl Front {
         }
     }
 
-    /// A streaming call has sent its last message. A Watch goes on: it ends when the client resets it, as in etcd.
+    /// Handles the end of a client's request stream. As in etcd, a `Watch` call continues until the client
+    /// resets it.
     pub(super) fn half_close(&mut self, place: Place) -> Streamed {
         if let Some(stranger) = self.strangers.get_mut(&place.key()) {
             stranger.half_closed = true;
@@ -131,7 +138,8 @@ impl Front {
         self.half_close_keep_alive(place).unwrap_or(Streamed::Nothing)
     }
 
-    /// A stranger is known now, or that cannot be found out.
+    /// Replays the buffered messages of a stream once its read index is reached, or ends the call if the read
+    /// index failed.
     pub(super) fn resume_stranger(
         &mut self,
         now: Instant,
@@ -158,7 +166,7 @@ impl Front {
         Ok(())
     }
 
-    /// A call is over before its answer was complete.
+    /// Releases the stream and forwarding state of a call that ended before its response was complete.
     pub(super) fn cancel_call(&mut self, place: Place) {
         self.strangers.remove(&place.key());
         if let Some(relay) = &mut self.relay {
@@ -169,7 +177,7 @@ impl Front {
         self.close_watch(place);
     }
 
-    /// A connection is gone, and its calls with it.
+    /// Releases the stream and forwarding state of every call of a closed connection.
     pub(super) fn cancel_calls_of(&mut self, conn: ConnId) {
         drop_of(&mut self.strangers, conn, |_| false);
         if let Some(relay) = &mut self.relay {

@@ -1,33 +1,39 @@
-//! How fast snapshots go: as fast as they can while nobody writes, and else in short slices with pauses between.
+//! The rate limit for snapshots that clients request with `Maintenance.Snapshot`.
 //!
-//! A core that never sleeps is slow to serve writes even if it takes them first: the kernel's threads that finish them wait for
-//! its processor, and so does a client on the same host. A backup is in no hurry.
+//! While there are no writes, snapshots make progress in every event-loop iteration. Otherwise they run in
+//! short slices with pauses in between. Giving writes priority is not enough: if the thread never sleeps, the
+//! kernel threads that complete disk writes have to wait for its CPU, and so does a client on the same host.
+//! Backups are not urgent, so they are slowed down instead.
 
 use std::time::{Duration, Instant};
 
 use engine::mvcc::scan::Budget;
 use engine::types::Revision;
 
-/// What the snapshots of a core may spend together.
+/// Grants the work budget that all snapshots of one thread share.
 #[derive(Debug, Default)]
 pub struct Throttle {
-    /// What is left of the last slice.
+    /// The unused part of the most recent grant.
     pub budget: Budget,
+    /// The store's revision in the previous iteration.
     revision: Revision,
-    /// When that was last seen to change.
+    /// When the revision was last seen to change.
     written_at: Option<Instant>,
+    /// When a budget was last granted.
     sliced_at: Option<Instant>,
 }
 
 impl Throttle {
-    /// Begins a turn of a store that is at `revision`. True if it has a slice.
+    /// Starts an event-loop iteration in which the store is at `revision`. Returns `true` if a new budget was
+    /// granted.
     pub fn begin_turn(&mut self, now: Instant, revision: Revision) -> bool {
         if std::mem::replace(&mut self.revision, revision) != revision {
             self.written_at = Some(now);
         }
         let since = |at: Option<Instant>| at.map_or(Duration::MAX, |at| now.saturating_duration_since(at));
         let slices = match since(self.written_at) < WRITES_EXPECTED {
-            // Under load turns are long, and a snapshot must end all the same.
+            // Under load an iteration can last several periods. Grant one slice for each, so that the
+            // snapshot still finishes.
             true => (since(self.sliced_at).div_duration_f32(PERIOD) as u32).min(SLICES_MAX),
             false => SLICES_MAX,
         };
@@ -37,43 +43,46 @@ impl Throttle {
         slices > 0
     }
 
-    /// When a turn has the next slice; `None` while each has one.
+    /// Returns when the next slice is due, or `None` if every iteration currently gets one.
     pub fn next_slice_at(&self) -> Option<Instant> {
         let sliced_at = self.sliced_at?;
         (sliced_at < self.written_at? + WRITES_EXPECTED).then(|| sliced_at + PERIOD)
     }
 }
 
-/// Keys and KiB: a message or two, a tenth of a millisecond.
+/// Size of a slice in budget units (keys or KiB). This is one or two messages, or about 0.1 ms of work.
 const SLICE: u32 = 128;
 
-/// Beside writes there is one slice in this time.
+/// Interval between slices while writes are active.
 const PERIOD: Duration = Duration::from_micros(500);
 
-/// In one turn.
+/// Maximum number of slices granted in one iteration.
 const SLICES_MAX: u32 = 4;
 
-/// Another write is expected for so long.
+/// Writes count as active for this long after the revision last changed.
 const WRITES_EXPECTED: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Slices in the last 1,000 of 2,000 turns that are `micros` apart.
+    /// Runs 2,000 iterations that are `micros` apart and returns the slices granted in the last 1,000.
     fn slices(micros: u64, revision: impl Fn(u32) -> i64) -> u32 {
         let (start, mut throttle) = (Instant::now(), Throttle::default());
         let turns = (0..2_000).map(|turn| {
             let now = start + Duration::from_micros(micros) * turn;
             let has_slice = throttle.begin_turn(now, Revision(revision(turn)));
-            assert!(has_slice || throttle.next_slice_at() > Some(now), "a driver would spin in turn {turn}");
+            assert!(
+                has_slice || throttle.next_slice_at() > Some(now),
+                "the event loop would spin in iteration {turn}"
+            );
             std::mem::take(&mut throttle.budget).0 / SLICE
         });
         turns.collect::<Vec<_>>()[1_000..].iter().sum()
     }
 
     #[test]
-    fn beside_writes_slices_follow_the_time_and_else_the_turns() {
+    fn slices_are_limited_by_time_during_writes_and_per_iteration_otherwise() {
         assert_eq!(slices(100, i64::from), 200);
         assert_eq!(slices(1_000, i64::from), 2_000);
         assert_eq!(slices(100, |_| 7), 1_000 * SLICES_MAX);

@@ -1,4 +1,4 @@
-//! The dialler's side.
+//! The TLS configuration for outgoing connections.
 
 use std::sync::Arc;
 
@@ -12,23 +12,40 @@ use rustls::{RootCertStore, SignatureScheme};
 use super::protocol::Protocol;
 use super::verifier::Allowed;
 
-/// How a dialler greets. Cheap to clone.
+/// A TLS client configuration. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Client(Arc<ClientConfig>);
 
-/// Whose certificate a listener may show.
+/// Determines which server certificates a [`Client`] accepts.
 #[derive(Clone, Debug)]
 pub enum Trust {
-    /// One that these vouch for, with the name that was dialled.
+    /// Accepts a certificate that chains to one of these CAs and is valid for the host being connected to.
     Authorities(Arc<RootCertStore>),
-    /// Anyone's: members with certificates of their own making know nothing of each other.
+    /// Accepts a certificate from any issuer. Members with self-signed certificates have no common CA to
+    /// verify against.
     Anyone,
-    /// Nobody's: no authorities are named, and the host has none.
+    /// Rejects every certificate, because no CA is configured and the system has none.
     Nobody,
 }
 
+/// An error from starting a TLS session.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The host cannot be used as a TLS server name.
+    #[error("{0:?} is not a valid DNS name or IP address")]
+    InvalidHost(String),
+    /// rustls could not create the session.
+    #[error(transparent)]
+    Tls(#[from] Error),
+}
+
 impl Client {
-    /// A dialler that shows `identity` when it is asked for one.
+    /// Creates a configuration that presents `identity` if the server requests a client certificate. The
+    /// server's certificate must satisfy both `trust` and `allowed`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the text of the rustls error if `trust` has an empty set of CAs or `protocol` is unusable.
     pub fn new(
         protocol: &Protocol,
         identity: Option<Arc<CertifiedKey>>,
@@ -56,29 +73,37 @@ impl Client {
         Ok(Client(Arc::new(config)))
     }
 
-    /// Begins a connection to `host`, a name or an address.
-    pub fn connect(&self, host: &str) -> Result<ClientConnection, String> {
+    /// Starts a TLS session with `host`, which is a DNS name or an IP address.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ConnectError`] if `host` is invalid or rustls cannot create the session.
+    pub fn connect(&self, host: &str) -> Result<ClientConnection, ConnectError> {
         self.connect_for(host, Vec::new())
     }
 
-    /// The same as a client of gRPC, which demands HTTP/2.
-    pub fn connect_http2(&self, host: &str) -> Result<ClientConnection, String> {
+    /// Starts a TLS session with `host` and offers HTTP/2 through ALPN, as gRPC requires.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ConnectError`] if `host` is invalid or rustls cannot create the session.
+    pub fn connect_http2(&self, host: &str) -> Result<ClientConnection, ConnectError> {
         self.connect_for(host, vec![b"h2".to_vec()])
     }
 
-    /// For libraries that make connections themselves.
+    /// Returns the rustls configuration, for libraries that open their own connections.
     pub fn config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.0)
     }
 
-    fn connect_for(&self, host: &str, protocols: Vec<Vec<u8>>) -> Result<ClientConnection, String> {
-        let name = ServerName::try_from(host.to_owned()).map_err(|_| format!("{host:?} is no host"))?;
-        ClientConnection::new_with_alpn(Arc::clone(&self.0), name, protocols)
-            .map_err(|error| error.to_string())
+    fn connect_for(&self, host: &str, protocols: Vec<Vec<u8>>) -> Result<ClientConnection, ConnectError> {
+        let name =
+            ServerName::try_from(host.to_owned()).map_err(|_| ConnectError::InvalidHost(host.to_owned()))?;
+        Ok(ClientConnection::new_with_alpn(Arc::clone(&self.0), name, protocols)?)
     }
 }
 
-/// What we show when we are asked.
+/// Presents the configured client certificate, if there is one, to any server that requests it.
 #[derive(Debug)]
 struct Shown(Option<Arc<CertifiedKey>>);
 
@@ -92,7 +117,7 @@ impl ResolvesClientCert for Shown {
     }
 }
 
-/// What comes of the chain that leads from a certificate to its authority.
+/// Determines how the server's certificate chain is verified.
 #[derive(Debug)]
 enum Chain {
     Checked(Arc<WebPkiServerVerifier>),
@@ -127,7 +152,8 @@ impl ServerCertVerifier for Verifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    // Whoever it is must hold the key of the certificate that is shown.
+    // Handshake signatures are always verified, so the server must hold the certificate's private key even if
+    // the chain is ignored.
 
     fn verify_tls12_signature(
         &self,
@@ -160,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_trusts_nobody_refuses_everyone() {
+    fn client_without_cas_rejects_every_certificate() {
         let server = Authority::new("ca").issue("server", &["a"]).der();
         let check = |chain: Chain| {
             let verifier = Verifier { chain, allowed: Allowed::Anyone, protocol: protocol() };

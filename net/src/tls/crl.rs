@@ -1,7 +1,7 @@
-//! Certificates that are taken back: a revocation list by etcd's rule (`listener_tls.go`, `checkCRL`).
+//! Certificate revocation lists (CRLs), applied by etcd's rule (`checkCRL` in `listener_tls.go`).
 //!
-//! A serial number in the list is refused whoever issued the certificate, and whether or not the list has expired: the
-//! operator named the file, so nobody else's word is taken for less.
+//! A certificate is rejected if its serial number is in the list, regardless of its issuer and of whether the
+//! list has expired. The list is trusted because the operator configured it.
 
 use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
@@ -12,14 +12,33 @@ use x509_cert::Certificate;
 use x509_cert::crl::CertificateList;
 use x509_cert::der::Decode;
 
-/// Serial numbers, without leading zeros.
+/// The serial numbers of revoked certificates, without leading zero bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revoked(BTreeSet<Vec<u8>>);
 
+/// An error from parsing a CRL or checking a certificate against it. The texts follow Go and etcd.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CrlError {
+    /// A list in the CRL file cannot be parsed.
+    #[error("x509: malformed crl: {0}")]
+    MalformedList(String),
+    /// A certificate in the checked chain cannot be parsed.
+    #[error("x509: malformed certificate: {0}")]
+    MalformedCertificate(String),
+    /// The certificate with this hexadecimal serial number is revoked.
+    #[error("transport: certificate serial {0} revoked")]
+    SerialRevoked(String),
+}
+
 impl Revoked {
-    /// Reads a list in DER, as etcd wants it, or any number of them in PEM, as there are while authorities change.
-    pub fn read(file: &[u8]) -> Result<Revoked, String> {
-        let malformed = |error: &dyn Display| format!("x509: malformed crl: {error}");
+    /// Parses a CRL file. It may contain one list in DER, as etcd requires, or several lists in PEM, which is
+    /// useful during a CA rotation.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CrlError::MalformedList`] if any list in the file cannot be parsed.
+    pub fn read(file: &[u8]) -> Result<Revoked, CrlError> {
+        let malformed = |error: &dyn Display| CrlError::MalformedList(error.to_string());
         let sections = CertificateRevocationListDer::pem_slice_iter(file).collect::<Result<Vec<_>, _>>();
         let sections = sections.map_err(|error| malformed(&error))?;
         let lists =
@@ -33,17 +52,18 @@ impl Revoked {
         Ok(Revoked(serials))
     }
 
-    /// Refuses a chain that holds a certificate of the list, with etcd's sentence. One that cannot be read could be any.
+    /// Fails with etcd's error text if any certificate in `chain` is revoked. A certificate that cannot be
+    /// parsed also fails, because its serial number is unknown.
     pub(super) fn check<'a>(
         &self,
         chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), CrlError> {
         for certificate in chain {
             let certificate = Certificate::from_der(certificate)
-                .map_err(|error| format!("x509: malformed certificate: {error}"))?;
+                .map_err(|error| CrlError::MalformedCertificate(error.to_string()))?;
             let serial = without_zeros(certificate.tbs_certificate().serial_number().as_bytes());
             if self.0.contains(&serial) {
-                return Err(format!("transport: certificate serial {} revoked", hex(&serial)));
+                return Err(CrlError::SerialRevoked(hex(&serial)));
             }
         }
         Ok(())
@@ -67,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn serial_numbers_of_the_list_are_refused() {
+    fn revoked_serial_numbers_are_rejected() {
         let authority = Authority::new("ca");
         let (good, bad) = (authority.issue("good", &["a"]), authority.issue("bad", &["a"]));
         let list = authority.revoke(&[&bad]);
@@ -77,16 +97,19 @@ mod tests {
             let [good, bad] = [good.der(), bad.der()];
             assert_eq!(revoked.check([&good]), Ok(()));
             let refused = Err(format!("transport: certificate serial {serial} revoked"));
-            assert_eq!(revoked.check([&bad]), refused);
-            assert_eq!(revoked.check([&good, &bad]), refused, "anywhere in the chain");
+            assert_eq!(revoked.check([&bad]).map_err(|error| error.to_string()), refused);
+            assert_eq!(
+                revoked.check([&good, &bad]).map_err(|error| error.to_string()),
+                refused,
+                "every certificate in the chain must be checked"
+            );
             assert!(revoked.check([&CertificateDer::from(vec![1, 2])]).is_err());
         }
-        assert!(Revoked::read(b"nonsense").unwrap_err().starts_with("x509: malformed crl: "));
+        assert!(Revoked::read(b"nonsense").unwrap_err().to_string().starts_with("x509: malformed crl: "));
     }
 
-    /// Found by review: only the first list of a file counted.
     #[test]
-    fn lists_of_several_authorities_all_count() {
+    fn every_list_in_a_pem_file_is_applied() {
         let authorities = [Authority::new("old"), Authority::new("new")];
         let bad = authorities.each_ref().map(|authority| authority.issue("bad", &["a"]));
         let lists =

@@ -1,4 +1,4 @@
-//! A certificate with its key, and the authorities that are trusted, out of PEM files.
+//! Parses PEM files: a certificate chain with its private key, and bundles of trusted CA certificates.
 
 use std::sync::Arc;
 
@@ -10,11 +10,16 @@ use x509_cert::der::{Decode, Encode};
 
 use super::protocol::Protocol;
 
-/// Reads a certificate, with those that lead to its authority behind it, and its key.
+/// Parses a certificate, followed by any intermediate certificates, and its private key.
 ///
-/// The errors are Go's (`tls.X509KeyPair`), but for keys that Go takes and we do not.
+/// # Errors
+///
+/// Returns an error text if either input is missing or malformed, the key type is unsupported, or the key
+/// does not match the certificate. Where Go's `tls.X509KeyPair` has a text for the same problem, that text is
+/// used.
 pub fn read(certificates: &[u8], key: &[u8], protocol: &Protocol) -> Result<Arc<CertifiedKey>, String> {
-    let chain = all(certificates).map_err(|error| format!("tls: the certificate is no PEM: {error}"))?;
+    let chain =
+        all(certificates).map_err(|error| format!("tls: the certificate is not valid PEM: {error}"))?;
     let Some(first) = chain.first() else {
         return Err("tls: failed to find any PEM data in certificate input".to_owned());
     };
@@ -23,7 +28,7 @@ pub fn read(certificates: &[u8], key: &[u8], protocol: &Protocol) -> Result<Arc<
         .map_err(|error| format!("x509: malformed certificate: {error}"))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| match error {
         pem::Error::NoItemsFound => "tls: failed to find any PEM data in key input".to_owned(),
-        error => format!("tls: the key is no PEM: {error}"),
+        error => format!("tls: the private key is not valid PEM: {error}"),
     })?;
     let key = protocol.provider.key_provider.load_private_key(key).map_err(|_| UNSUPPORTED_KEY.to_owned())?;
     match key.public_key() {
@@ -34,14 +39,32 @@ pub fn read(certificates: &[u8], key: &[u8], protocol: &Protocol) -> Result<Arc<
     }
 }
 
-/// Reads the certificates of authorities.
-pub fn authorities(certificates: &[u8]) -> Result<Arc<RootCertStore>, String> {
+/// An error from parsing a bundle of CA certificates.
+#[derive(Debug, thiserror::Error)]
+pub enum CaBundleError {
+    /// The bundle is not valid PEM.
+    #[error("the CA bundle is not valid PEM: {0}")]
+    Pem(pem::Error),
+    /// A certificate in the bundle cannot be parsed.
+    #[error("x509: malformed certificate: {0}")]
+    Certificate(rustls::Error),
+    /// The bundle has no certificates.
+    #[error("the CA bundle contains no PEM certificate")]
+    Empty,
+}
+
+/// Parses a bundle of trusted CA certificates.
+///
+/// # Errors
+///
+/// Returns [`CaBundleError`] if the bundle is malformed or contains no certificate.
+pub fn authorities(certificates: &[u8]) -> Result<Arc<RootCertStore>, CaBundleError> {
     let mut store = RootCertStore::empty();
-    for certificate in all(certificates).map_err(|error| format!("no PEM: {error}"))? {
-        store.add(certificate).map_err(|error| format!("x509: malformed certificate: {error}"))?;
+    for certificate in all(certificates).map_err(CaBundleError::Pem)? {
+        store.add(certificate).map_err(CaBundleError::Certificate)?;
     }
     match store.is_empty() {
-        true => Err("it holds no certificate".to_owned()),
+        true => Err(CaBundleError::Empty),
         false => Ok(Arc::new(store)),
     }
 }
@@ -51,7 +74,7 @@ fn all(certificates: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> 
 }
 
 const UNSUPPORTED_KEY: &str =
-    "tls: the key is of no supported kind: RSA of 2048 to 4096 bits, ECDSA on P-256 or P-384, Ed25519";
+    "tls: unsupported private key type; use RSA (2048 to 4096 bits), ECDSA (P-256 or P-384) or Ed25519";
 
 #[cfg(test)]
 mod tests {
@@ -59,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certificates_and_keys_belong_together() {
+    fn key_must_be_present_and_match_the_certificate() {
         let authority = Authority::new("ca");
         let (one, other) = (authority.issue("one", &["a"]), authority.issue("other", &["a"]));
         let check = |certificate: &str, key: &str, expected: Result<usize, &str>| {
@@ -74,9 +97,10 @@ mod tests {
         check(&one.certificate, &one.certificate, Err("tls: failed to find any PEM data in key input"));
     }
 
-    /// A key on P-521, as etcd makes them for itself, and a certificate without extensions, as `openssl x509 -req` does.
+    /// etcd generates P-521 keys for its self-signed certificates. `openssl x509 -req` produces version 1
+    /// certificates, which have no extensions.
     #[test]
-    fn keys_we_lack_are_named_and_old_certificates_are_taken() {
+    fn p521_key_is_rejected_and_v1_certificate_is_accepted() {
         let p521 = include_str!("../../tests/fixtures/tls/p521.pem");
         assert_eq!(read(p521.as_bytes(), p521.as_bytes(), &protocol()).unwrap_err(), UNSUPPORTED_KEY);
         let v1 = include_str!("../../tests/fixtures/tls/v1.pem");
@@ -84,11 +108,11 @@ mod tests {
     }
 
     #[test]
-    fn authorities_are_certificates() {
+    fn ca_bundle_must_contain_valid_certificates() {
         let (one, other) = (Authority::new("one"), Authority::new("other"));
         let both = [one.pem(), other.pem()].concat();
         assert_eq!(authorities(both.as_bytes()).unwrap().len(), 2);
-        assert_eq!(authorities(b"nothing").unwrap_err(), "it holds no certificate");
+        assert!(matches!(authorities(b"nothing"), Err(CaBundleError::Empty)));
         assert!(authorities(b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").is_err());
     }
 }

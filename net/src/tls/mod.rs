@@ -1,34 +1,28 @@
-//! TLS of clients and members, without a file or a socket: configurations out of the bytes that operators name.
+//! Builds the rustls configurations for client and peer connections from the contents of certificate files.
+//! This module opens no files or sockets.
 //!
-//! The protocol is rustls's; what is here are etcd's rules (`client/pkg/transport/listener.go`, `listener_tls.go`): what
-//! the flags may say, who is let in, and how a refusal reads in the log.
+//! rustls implements the protocol. This module adds etcd's rules (`client/pkg/transport/listener.go` and
+//! `listener_tls.go` in its source): which flag values are valid, which certificates are accepted, and how
+//! rejections are logged.
 //!
-//! What computes is ring, because it builds with a C compiler alone and in seconds. The price: no keys on the curve P-521,
-//! and no key exchange that withstands quantum computers. `protocol` is the one place that would change.
+//! [`protocol`] selects versions and cipher suites, [`identity`] and [`crl`] parse the files, and [`names`]
+//! extracts the names from a certificate. [`verifier`] checks client certificates. [`server`] and [`client`]
+//! combine these into configurations for accepting and opening connections.
 //!
-//! Sessions are never resumed: a resumed one would pass by the certificates that are trusted, and revoked, today. Go's
-//! clients of etcd do not try.
+//! The cryptography provider is `ring`, because it builds in seconds and needs only a C compiler. As a
+//! result, P-521 keys and post-quantum key exchange are not supported. Changing the provider would affect
+//! only [`protocol`].
+//!
+//! Session resumption is disabled, because a resumed session would not be checked against the current CAs and
+//! revocation list. etcd's Go clients do not use resumption.
 
-// Versions and cipher suites, by Go's names.
-pub mod protocol;
-
-// A certificate with its key, and the authorities that are trusted.
-pub mod identity;
-
-// What a certificate says of its owner.
-pub mod names;
-
-// Certificates that are taken back.
-pub mod crl;
-
-// Who is let in.
-pub mod verifier;
-
-// The listener's side.
-pub mod server;
-
-// The dialler's side.
 pub mod client;
+pub mod crl;
+pub mod identity;
+pub mod names;
+pub mod protocol;
+pub mod server;
+pub mod verifier;
 
 #[cfg(test)]
 pub(crate) mod testing;

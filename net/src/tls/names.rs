@@ -1,4 +1,4 @@
-//! What a certificate says of its owner.
+//! Extracts the common name and the subject alternative names from an X.509 certificate.
 
 use core::net::IpAddr;
 
@@ -9,19 +9,21 @@ use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
 use x509_cert::name::Name;
 
-/// The names in a certificate.
+/// The names that identify the subject of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Names {
-    /// Common name of the subject, the last if there are several; empty if it has none. etcd takes it for the name of a user.
+    /// The subject's common name, which etcd uses as the user name. It is the last one if there are several,
+    /// and empty if there is none.
     pub common: String,
-    /// DNS names, wildcards among them.
+    /// The DNS subject alternative names, which may include wildcards.
     pub dns: Vec<String>,
-    /// Addresses.
+    /// The IP subject alternative names.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Names {
-    /// The names in a certificate that was verified, or at least came from a peer. What cannot be read is left out.
+    /// Extracts the names from a DER-encoded certificate without verifying it. Names that cannot be parsed
+    /// are omitted.
     pub fn of(certificate: &[u8]) -> Names {
         let Ok(certificate) = Certificate::from_der(certificate) else { return Names::default() };
         let certificate = certificate.tbs_certificate();
@@ -38,7 +40,7 @@ impl Names {
     }
 }
 
-/// As Go finds it: who comes with a certificate must be the same user here as in etcd.
+/// Selects the common name as Go does, so that a certificate identifies the same user in Kontiki as in etcd.
 fn common_name(subject: &Name) -> String {
     let commons = subject.iter().filter(|attribute| attribute.oid == COMMON_NAME);
     let texts = commons.filter_map(|attribute| DirectoryString::try_from(&attribute.value).ok());
@@ -61,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_found() {
+    fn common_name_and_alternative_names_are_extracted() {
         let issued = Authority::new("ca").issue("kube", &["a.b", "*.c", "127.0.0.1", "::1"]);
         let names = Names::of(&issued.der());
         assert_eq!((names.common.as_str(), names.dns), ("kube", vec!["a.b".to_owned(), "*.c".to_owned()]));
@@ -71,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_several_common_names_counts() {
+    fn last_of_several_common_names_is_used() {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, "first");

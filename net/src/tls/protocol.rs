@@ -1,4 +1,5 @@
-//! Versions and cipher suites, by Go's names (`tlsutil/cipher_suites.go`, `tlsutil/versions.go`).
+//! Selects TLS versions and cipher suites by their Go names (`tlsutil/cipher_suites.go` and
+//! `tlsutil/versions.go` in etcd's source).
 
 use std::sync::Arc;
 
@@ -6,31 +7,36 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ProtocolVersion, SupportedProtocolVersion};
 
-/// What may be spoken, and by what it is computed.
+/// The enabled TLS versions, and the cryptography provider with the enabled cipher suites.
 #[derive(Clone, Debug)]
 pub struct Protocol {
     pub(super) provider: Arc<CryptoProvider>,
     pub(super) versions: Vec<&'static SupportedProtocolVersion>,
 }
 
-/// What the flags say. Texts as given; empty ones and an empty list leave the choice to us.
+/// The unparsed values of the TLS protocol flags. An empty value selects the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wishes {
-    /// `--cipher-suites`.
+    /// The value of `--cipher-suites`.
     pub suites: Vec<String>,
-    /// `--tls-min-version`: `TLS1.2` or `TLS1.3`.
+    /// The value of `--tls-min-version`: `TLS1.2` or `TLS1.3`.
     pub min: String,
-    /// `--tls-max-version`, likewise.
+    /// The value of `--tls-max-version`: `TLS1.2` or `TLS1.3`.
     pub max: String,
 }
 
 impl Protocol {
-    /// The protocol that `wishes` allow, and the suites among them that this server lacks.
+    /// Selects the versions and cipher suites that `options` allow. Also returns the requested suites that Go
+    /// supports but Kontiki does not.
     ///
-    /// As in Go, the names are about TLS 1.2 alone; those of 1.3 are not up for choice. The error is etcd's sentence for a
-    /// name that is none, and ours if nothing is left to speak.
+    /// As in Go, the list of suites applies only to TLS 1.2; the suites of TLS 1.3 cannot be configured.
+    ///
+    /// # Errors
+    ///
+    /// Returns etcd's error text for an unknown suite name. Also fails if no enabled version has a supported
+    /// suite.
     pub fn new(wishes: &Wishes) -> Result<(Protocol, Vec<String>), String> {
-        #[expect(deprecated, reason = "its successor builds for minutes; see the module above")]
+        #[expect(deprecated, reason = "the replacement takes minutes to build; see the `tls` module")]
         let mut provider = ring::default_provider();
         let mut lacking = Vec::new();
         let mut wanted = Vec::new();
@@ -57,7 +63,7 @@ impl Protocol {
         };
         let versions: Vec<_> = versions.into_iter().filter(speaks).collect();
         match versions.is_empty() {
-            true => Err(format!("none of the cipher suites is supported: {}", lacking.join(","))),
+            true => Err(format!("none of the configured cipher suites is supported: {}", lacking.join(","))),
             false => Ok((Protocol { provider: Arc::new(provider), versions }, lacking)),
         }
     }
@@ -74,7 +80,7 @@ fn versions(wishes: &Wishes) -> Vec<&'static SupportedProtocolVersion> {
     versions
 }
 
-/// Two suites have an older name besides.
+/// Maps Go's two legacy suite names to their standard names.
 fn full_name(name: &str) -> &str {
     match name {
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" => "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
@@ -83,10 +89,10 @@ fn full_name(name: &str) -> &str {
     }
 }
 
-/// The suites of TLS 1.3, which may be named and are there anyway.
+/// The TLS 1.3 suites. They may be listed, but they are always enabled.
 const GO_13: [&str; 3] = ["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
 
-/// Suites that Go 1.26 has and rustls leaves out: without forward secrecy, or with a cipher that was broken in parts.
+/// Suites that Go 1.26 supports and rustls omits, because they lack forward secrecy or use a weak cipher.
 const GO_ALONE: [&str; 16] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
@@ -110,7 +116,8 @@ const GO_ALONE: [&str; 16] = [
 mod tests {
     use super::*;
 
-    /// Suites of 1.2 that are left, versions that are left, names that are lacking; or the error.
+    /// `expected` is either the error, or the numbers of enabled TLS 1.2 suites, enabled versions and
+    /// unsupported suites.
     fn check(suites: &str, min: &str, max: &str, expected: Result<(usize, usize, usize), &str>) {
         let suites = suites.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
         let made = Protocol::new(&Wishes { suites, min: min.to_owned(), max: max.to_owned() });
@@ -123,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_of_go() {
+    fn suites_and_versions_are_selected_by_their_go_names() {
         check("", "TLS1.2", "", Ok((6, 2, 0)));
         check("", "", "", Ok((6, 2, 0)));
         check("", "TLS1.3", "", Ok((6, 1, 0)));
@@ -142,7 +149,7 @@ mod tests {
             "TLS_RSA_WITH_AES_128_CBC_SHA",
             "TLS1.2",
             "TLS1.2",
-            Err("none of the cipher suites is supported: TLS_RSA_WITH_AES_128_CBC_SHA"),
+            Err("none of the configured cipher suites is supported: TLS_RSA_WITH_AES_128_CBC_SHA"),
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The listener's side.
+//! The TLS configuration for incoming connections.
 
 use std::sync::Arc;
 
@@ -10,17 +10,22 @@ use rustls::sign::CertifiedKey;
 use super::protocol::Protocol;
 use super::verifier::Admission;
 
-/// How a listener greets. Cheap to clone.
+/// A TLS server configuration. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Server {
-    /// Chooses HTTP/2, and refuses who offers other protocols alone.
+    /// Negotiates HTTP/2 through ALPN, and rejects a client that offers only other protocols.
     http2: Arc<ServerConfig>,
-    /// Chooses none: whoever does not offer HTTP/2 speaks HTTP/1.1.
+    /// Negotiates no protocol, so the client uses HTTP/1.1.
     silent: Arc<ServerConfig>,
 }
 
 impl Server {
-    /// A listener that shows `identity`. With an `admission` it demands a certificate in return.
+    /// Creates a configuration that presents `identity`. With a `client_verifier`, it also requires a client
+    /// certificate.
+    ///
+    /// # Errors
+    ///
+    /// Returns the text of the rustls error if `protocol` is unusable.
     pub fn new(
         protocol: &Protocol,
         identity: Arc<CertifiedKey>,
@@ -42,8 +47,10 @@ impl Server {
         Ok(Server { http2: Arc::new(http2), silent: Arc::new(silent) })
     }
 
-    /// The configuration for whoever says `hello`. Like Go's, it names no protocol to clients that offer HTTP/1.1 and not
-    /// HTTP/2, or nothing.
+    /// Selects the configuration for a client from its ClientHello.
+    ///
+    /// Like Go's server, it negotiates no application protocol if the client offers none, or offers HTTP/1.1
+    /// but not HTTP/2.
     pub fn greet(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
         let mut offered = hello.alpn().into_iter().flatten().peekable();
         let nothing = offered.peek().is_none();
@@ -58,7 +65,7 @@ impl Server {
 
 const HTTP2: &[u8] = b"h2";
 
-/// One certificate for every name a client may ask for, as Go has it.
+/// Presents the same certificate for every server name that a client requests, as Go does.
 #[derive(Debug)]
 struct Always(Arc<CertifiedKey>);
 

@@ -1,4 +1,4 @@
-//! Certificates for tests.
+//! Generates CAs, certificates and revocation lists for tests.
 
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateRevocationList,
@@ -10,18 +10,18 @@ use rustls::pki_types::pem::PemObject;
 
 use super::protocol::{Protocol, Wishes};
 
-/// What a server speaks that was told nothing.
+/// Returns the default TLS versions and cipher suites.
 pub(crate) fn protocol() -> Protocol {
     Protocol::new(&Wishes::default()).unwrap().0
 }
 
-/// Somebody who issues certificates.
+/// A self-signed certificate authority.
 pub(crate) struct Authority {
     certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// A certificate with its key, in PEM.
+/// An issued certificate and its private key, both in PEM, with the certificate's serial number.
 pub(crate) struct Issued {
     pub(crate) certificate: String,
     pub(crate) key: String,

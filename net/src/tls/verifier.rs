@@ -1,9 +1,9 @@
-//! Who is let in: clients and members that show a certificate.
+//! Verifies the certificates that clients and peers present.
 //!
-//! Three questions, in etcd's order: does one of the authorities vouch for it, is its name among those allowed, is it
-//! taken back. Whether its address fits its names is asked later, where there is an address (members only).
+//! There are three checks, in the same order as in etcd: the certificate must chain to a trusted CA, have an
+//! allowed name, and not be revoked. For peers, the server crate also checks later that the remote address
+//! matches the certificate's names.
 
-use std::fmt;
 use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
@@ -18,15 +18,16 @@ use super::crl::Revoked;
 use super::names::Names;
 use super::protocol::Protocol;
 
-/// Names that a certificate must have one of.
+/// Restricts the names that a certificate may have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Allowed {
-    /// Any name will do.
+    /// Any name is allowed.
     #[default]
     Anyone,
-    /// One of these common names.
+    /// The certificate's common name must be one of these.
     CommonNames(Vec<String>),
-    /// One of these host names or addresses, wildcards in the certificate included.
+    /// The certificate must be valid for one of these host names or IP addresses. Wildcards in the
+    /// certificate apply.
     Hosts(Vec<String>),
 }
 
@@ -51,29 +52,23 @@ fn fits(certificate: &ParsedCertificate<'_>, host: &str) -> bool {
     ServerName::try_from(host).is_ok_and(|name| verify_server_name(certificate, &name).is_ok())
 }
 
-/// Why somebody with a certificate of a trusted authority was turned away all the same.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The error for a certificate that is rejected although its chain is acceptable, for example because of its
+/// name or because it is revoked.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.why)]
 pub struct Refusal {
-    /// etcd's sentence.
+    /// The error text, as etcd logs it.
     pub why: String,
-    /// Who it says it is.
+    /// The names in the rejected certificate.
     pub names: Names,
 }
 
 impl Refusal {
-    /// Refuses the owner of `certificate`.
+    /// Creates the error for the DER-encoded `certificate`.
     pub fn new(why: impl Into<String>, certificate: &[u8]) -> Refusal {
         Refusal { why: why.into(), names: Names::of(certificate) }
     }
 }
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
-    }
-}
-
-impl std::error::Error for Refusal {}
 
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Error {
@@ -81,7 +76,7 @@ impl From<Refusal> for Error {
     }
 }
 
-/// The verifier of a listener that demands a certificate.
+/// The certificate verifier of a listener that requires client certificates.
 #[derive(Debug)]
 pub struct Admission {
     chain: Arc<dyn ClientCertVerifier>,
@@ -90,7 +85,12 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Lets those in that `authorities` vouch for, if their name is allowed and they are not revoked.
+    /// Creates a verifier that accepts a certificate if it chains to one of `roots`, satisfies `allowed`, and
+    /// is not in `revoked`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the text of the rustls error if `roots` is empty.
     pub fn new(
         protocol: &Protocol,
         authorities: Arc<RootCertStore>,
@@ -119,7 +119,7 @@ impl ClientCertVerifier for Admission {
         let verified = self.chain.verify_client_cert(certificate, chain, now)?;
         self.allowed.check(certificate)?;
         let all = std::iter::once(certificate).chain(chain);
-        self.revoked.check(all).map_err(|why| Refusal::new(why, certificate))?;
+        self.revoked.check(all).map_err(|error| Refusal::new(error.to_string(), certificate))?;
         Ok(verified)
     }
 
@@ -154,7 +154,7 @@ mod tests {
     use crate::gocompat::tls_errors;
 
     #[test]
-    fn three_questions_are_asked() {
+    fn certificate_must_be_trusted_allowed_and_not_revoked() {
         let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
         let client = ours.issue("kube", &["*.kube.cluster", "127.0.0.1"]);
         let bad = ours.issue("kube", &["a.cluster"]);
@@ -169,7 +169,7 @@ mod tests {
             match (said, refusal) {
                 (None, None) => {}
                 (Some(said), Some(refusal)) => assert!(said.contains(refusal), "{said}"),
-                (said, refusal) => panic!("{said:?} instead of {refusal:?}"),
+                (said, refusal) => panic!("got {said:?}, expected {refusal:?}"),
             }
         };
         let names = |names: &[&str]| names.iter().map(|name| name.to_string()).collect::<Vec<_>>();

@@ -1,9 +1,13 @@
-//! A scripted client: bytes into a [`Server`], and everything that comes out as lines of text.
+//! A scripted client that feeds bytes to a [`Server`] and records the results as lines of text.
 //!
-//! Frames the server sends are written `< ...`, events it reports `! ...`. The methods of the service `t.T` answer by
-//! themselves: `Echo` with its request, `Hold` never (tests do), `Big` with as many bytes as the request says, `Chat`
-//! with every message of its stream.
-#![allow(dead_code, reason = "each test file uses its part")]
+//! A frame from the server is recorded as `< ...`, and an event as `! ...`. The test service `t.T` has these
+//! methods:
+//!
+//! - `Echo` responds with its request.
+//! - `Hold` does not respond, so that the test can.
+//! - `Big` responds with the number of bytes given in its request.
+//! - `Chat` is a bidirectional stream that echoes each message.
+#![allow(dead_code, reason = "each test file uses only some of these helpers")]
 
 use net::grpc::{CallId, Config, Event, Lookup, MethodId, MethodKind, Server, Status};
 use net::h2::frame::{self, Frame, flag, kind};
@@ -19,10 +23,10 @@ pub struct Client {
     pub now: Instant,
     pub lines: Vec<String>,
     pub error: Option<ConnectionError>,
-    /// Bytes of response bodies seen.
+    /// The concatenated payloads of all DATA frames received.
     pub body: Vec<u8>,
     pub calls: Vec<CallId>,
-    /// What remains to be pushed to calls of `Big`.
+    /// The `Big` calls in progress, each with the number of bytes still to push.
     pub big: Vec<(CallId, u64)>,
     encoder: Encoder,
     decoder: Decoder,
@@ -62,12 +66,12 @@ impl Client {
         }
     }
 
-    /// A client past the handshake, which left no lines.
+    /// Creates a client that has completed the handshake and has an empty transcript.
     pub fn new() -> Client {
         Client::greeted(config())
     }
 
-    /// The same on a port of the web's rules.
+    /// Creates a client that has completed the handshake with a server that also serves plain HTTP.
     pub fn of_web() -> Client {
         Client::greeted(Config { http: h2::Config { is_web: true, ..h2::Config::default() }, ..config() })
     }
@@ -79,7 +83,7 @@ impl Client {
         client
     }
 
-    /// Frames of a request's fields.
+    /// Encodes the HEADERS frame of a request. Entries in `more` replace or extend the default headers.
     pub fn headers(
         &mut self,
         stream: u32,
@@ -103,7 +107,7 @@ impl Client {
         out
     }
 
-    /// Frames of a complete call with one message.
+    /// Encodes the frames of a complete call with one request message.
     pub fn call(
         &mut self,
         stream: u32,
@@ -116,7 +120,7 @@ impl Client {
         out
     }
 
-    /// Gives bytes to the server, as a driver does, and records what comes out.
+    /// Passes `bytes` to the server as an event loop would, and records the events and output.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.unread.extend_from_slice(bytes);
         let unread = std::mem::take(&mut self.unread);
@@ -132,7 +136,7 @@ impl Client {
         self.unread = input.to_vec();
     }
 
-    /// Lets time pass.
+    /// Advances the simulated clock by `time` and runs the server's timers.
     pub fn wait(&mut self, time: Duration) {
         self.now += time;
         if let Err(error) = self.server.handle_timeout(self.now) {
@@ -141,7 +145,7 @@ impl Client {
         self.feed(&[]);
     }
 
-    /// Polls events without taking output.
+    /// Polls and handles events without consuming the output.
     pub fn poll(&mut self, input: &mut &[u8]) {
         let mut answers: Vec<(CallId, Answer)> = Vec::new();
         loop {
@@ -173,7 +177,7 @@ impl Client {
         }
     }
 
-    /// Takes all output, with the pushes that it makes room for.
+    /// Consumes and records all output, continuing `Big` responses as they become writable.
     pub fn flush(&mut self) {
         loop {
             self.push();
@@ -193,7 +197,7 @@ impl Client {
 
     fn push(&mut self) {
         while let Some((call, budget)) = self.server.poll_writable() {
-            assert!(budget <= 256 << 10, "budget of {budget}");
+            assert!(budget <= 256 << 10, "the budget of {budget} bytes exceeds the output's high-water mark");
             let Some(at) = self.big.iter().position(|(id, _)| *id == call) else { continue };
             let len = self.big[at].1.min(budget as u64);
             self.server.push_chunk(call, |out| out.resize(out.len() + len as usize, b'b'));
@@ -210,7 +214,7 @@ impl Client {
         self.error = Some(error);
     }
 
-    /// The lines so far, which are forgotten.
+    /// Returns the recorded lines and clears them.
     pub fn transcript(&mut self) -> String {
         std::mem::take(&mut self.lines).join("\n")
     }
@@ -264,7 +268,7 @@ fn on_event(
     }
 }
 
-/// One line for a frame of the server.
+/// Formats a frame from the server as one transcript line.
 fn describe(frame: Frame<'_>, decoder: &mut Decoder, body: &mut Vec<u8>) -> String {
     let end = if frame.kind <= kind::HEADERS && frame.has(flag::END_STREAM) { " end" } else { "" };
     let Frame { stream, payload, .. } = frame;
@@ -291,7 +295,7 @@ fn describe(frame: Frame<'_>, decoder: &mut Decoder, body: &mut Vec<u8>) -> Stri
             format!("< goaway last {} code {} {}", code(0), code(4), String::from_utf8_lossy(&payload[8..]))
         }
         kind::WINDOW_UPDATE => format!("< window {stream} +{}", code(0)),
-        other => panic!("frame of kind {other} from the server"),
+        other => panic!("the server sent an unexpected frame of type {other}"),
     }
 }
 
@@ -299,7 +303,7 @@ fn brief(bytes: &[u8]) -> String {
     if bytes.len() <= 20 { format!("\"{}\"", bytes.escape_ascii()) } else { format!("{} bytes", bytes.len()) }
 }
 
-/// Preface and empty SETTINGS.
+/// Returns the client preface followed by an empty SETTINGS frame.
 pub fn hello() -> Vec<u8> {
     let mut out = frame::PREFACE.to_vec();
     out.extend(settings(&[]));
@@ -334,7 +338,7 @@ pub fn reset(stream: u32) -> Vec<u8> {
     raw(kind::RST_STREAM, 0, stream, &8u32.to_be_bytes())
 }
 
-/// A message with its prefix.
+/// Returns `message` with its gRPC prefix.
 pub fn grpc(message: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     net::grpc::frame::put(&mut out, false, |out| out.extend_from_slice(message));

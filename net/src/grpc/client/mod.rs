@@ -1,10 +1,13 @@
-//! gRPC over HTTP/2 from the client's side, sans-IO: for calls that one core of the server passes on to another.
+//! The client side of gRPC over HTTP/2, as a sans-IO state machine. The server uses it to call itself, for
+//! example when a frontend thread forwards calls to the replica thread.
 //!
-//! The driver hands in what it received, with [`Client::poll_event`] until it says `None`, and sends [`Client::output`].
-//! Messages come in pieces, as they arrive: nobody holds an answer as a whole. A call's window opens again when its
-//! user says so ([`Client::release`]), so an answer waits at the server until its reader has room.
+//! The caller passes received bytes to [`Client::poll_event`] until it returns `None`, and writes
+//! [`Client::output`] to the socket. Response messages are delivered in chunks as they arrive, and are never
+//! buffered in full. A call's receive window reopens only on [`Client::release`], so a slow consumer applies
+//! backpressure to the server.
 //!
-//! Any server will do that keeps to RFC 9113 and gRPC's `PROTOCOL-HTTP2.md`. Nothing is compressed.
+//! The client follows RFC 9113 and gRPC's `PROTOCOL-HTTP2.md`, but it supports neither message compression
+//! nor padded frames.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -17,59 +20,61 @@ use crate::h2::{ConnectionError, Reason};
 use crate::hpack::encode::{Encoder, Field};
 use crate::hpack::{Decoder, FieldList};
 
-/// What a server may send of one answer before its reader has room again. There may be thousands, of clients that do not read.
+/// Receive window of each call, in bytes. It is small because thousands of calls may belong to clients that
+/// are not reading.
 const WINDOW: u32 = 64 << 10;
 
-/// Decoded fields of an answer.
+/// Maximum decoded size of the headers or trailers of a response.
 const FIELDS_BYTES_MAX: usize = 64 << 10;
 
-/// Longest value of a field that a caller may choose. No token is longer.
+/// Maximum length of a header value supplied by the caller. No valid auth token is longer.
 const VALUE_LEN_MAX: usize = 4 << 10;
 
-/// All of these values together: with their names and what every call says they must fit into one frame.
+/// Maximum total length of the header values supplied by the caller. Together with their names and the fixed
+/// headers, they must fit in one frame.
 const VALUES_LEN_MAX: usize = PAYLOAD_LEN_MAX - (2 << 10);
 
-/// What is sent instead: no token either.
+/// The placeholder that replaces an oversized header value. It is not a valid auth token either.
 const TOO_LONG: &[u8] = b"too long";
 
-/// Room for output that is kept, sent or not.
+/// Capacity that the output buffer retains, and the minimum number of sent bytes at which it is compacted.
 const OUTPUT_KEPT_BYTES_MAX: usize = 256 << 10;
 
-/// Beyond this number another connection should take new calls; there are a million numbers left for those that come before
-/// it does.
+/// The stream ID from which new calls should use another connection. About a million IDs remain for calls
+/// that start before that connection is ready.
 const FULL_FROM: u32 = if cfg!(test) { 21 } else { WINDOW_MAX - (1 << 21) };
 
-/// A call under way.
+/// Identifies a call on one [`Client`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(u32);
 
-/// What the server said.
+/// An event received from the server.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event<'a> {
-    /// The next message of an answer begins.
+    /// A response message starts. Its contents follow in [`Event::Bytes`] events.
     Message {
-        /// The call.
+        /// The call that the message belongs to.
         call: Ticket,
-        /// Bytes to come.
+        /// The length of the message, in bytes.
         len: u64,
     },
-    /// More bytes of it.
+    /// A chunk of the current response message arrived.
     Bytes {
-        /// The call.
+        /// The call that the chunk belongs to.
         call: Ticket,
-        /// From the input.
+        /// The chunk, borrowed from the input.
         bytes: &'a [u8],
     },
-    /// The call is over.
+    /// The call has ended.
     End {
-        /// The call.
+        /// The call that ended.
         call: Ticket,
-        /// How.
+        /// The final status of the call.
         status: Status,
     },
 }
 
-/// One connection.
+/// The client side of one gRPC connection.
 #[derive(Debug)]
 pub struct Client {
     calls: HashMap<u32, Call>,
@@ -77,41 +82,41 @@ pub struct Client {
     encoder: Encoder,
     decoder: Decoder,
     fields: FieldList,
-    /// Fields that did not end in their first frame.
+    /// Buffer for the header block that is being received or encoded.
     block: Vec<u8>,
     out: Vec<u8>,
     sent: usize,
     settings: PeerSettings,
     window: SendWindow,
-    /// Calls with bytes that wait for windows.
+    /// The stream IDs of calls whose queued data is blocked by flow control.
     blocked: BTreeSet<u32>,
-    /// Received since the connection's window was opened again.
+    /// Bytes received since the last WINDOW_UPDATE for the connection.
     owed: u32,
-    /// The DATA frame in the midst of which the input is.
+    /// The DATA frame that is currently being read.
     body: Option<Body>,
 }
 
 #[derive(Debug)]
 struct Call {
     window: SendWindow,
-    /// What waits for windows.
+    /// Request bytes that are blocked by flow control.
     queue: Vec<u8>,
     request: Request,
-    /// The prefix of the next message, as far as it is there.
+    /// The prefix of the next response message, of which `prefix_len` bytes have arrived.
     prefix: [u8; PREFIX_LEN],
     prefix_len: usize,
     message_left: u64,
-    /// Received since its window was opened again.
+    /// Bytes received since the last WINDOW_UPDATE for this call.
     owed: u32,
 }
 
-/// How far a request has come.
+/// The state of the sending side of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Request {
     Open,
-    /// It ends with what is queued.
+    /// END_STREAM will be sent with the last of the queued data.
     Ending,
-    /// The server knows.
+    /// END_STREAM has been sent.
     Ended,
 }
 
@@ -128,11 +133,13 @@ impl Default for Client {
 }
 
 impl Client {
-    /// A connection just opened; what it begins with is in the output.
+    /// Creates the state for a new connection. The output already contains the preface and the client's
+    /// SETTINGS.
     pub fn new() -> Client {
         let mut out = PREFACE.to_vec();
         let window = WINDOW.to_be_bytes();
-        // INITIAL_WINDOW_SIZE; the connection's own is no limit.
+        // Setting 4 is INITIAL_WINDOW_SIZE. The connection window is opened fully, so that only the per-call
+        // windows limit the server.
         frame::put(&mut out, kind::SETTINGS, 0, 0, &[&[0, 4][..], &window].concat());
         frame::put_window_update(&mut out, 0, WINDOW_MAX - WINDOW_DEFAULT);
         Client {
@@ -152,12 +159,20 @@ impl Client {
         }
     }
 
-    /// Whether the connection has numbers left for more calls than may come at once.
+    /// Returns whether new calls should use this connection. It returns `false` when stream IDs are about to
+    /// run out.
     pub fn takes_calls(&self) -> bool {
         self.next < FULL_FROM
     }
 
-    /// Begins a call of the method at `path`, with further fields. Values that are too long for a token are replaced.
+    /// Starts a call to the method at `path`, with `fields` as additional headers.
+    ///
+    /// A value longer than 4 KiB, or one that would bring the total above 14 KiB, is replaced by a
+    /// placeholder that is not a valid auth token.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `path` and the header names are so long that the headers do not fit in one frame.
     pub fn begin(&mut self, path: &str, fields: &[Field<'_>]) -> Ticket {
         let stream = self.next;
         self.next += 2;
@@ -177,7 +192,11 @@ impl Client {
         }));
         self.block.clear();
         self.encoder.encode(&all, &mut self.block);
-        assert!(self.block.len() <= PAYLOAD_LEN_MAX, "{} bytes of fields", self.block.len());
+        assert!(
+            self.block.len() <= PAYLOAD_LEN_MAX,
+            "{} bytes of headers do not fit in one frame",
+            self.block.len()
+        );
         frame::put(&mut self.out, kind::HEADERS, flag::END_HEADERS, stream, &self.block);
         self.block.clear();
         self.calls.insert(
@@ -195,7 +214,8 @@ impl Client {
         Ticket(stream)
     }
 
-    /// Sends a message; `is_last` ends the request.
+    /// Sends a request message, queueing what flow control does not allow yet. `is_last` also ends the
+    /// request. Does nothing if the call has ended.
     pub fn send(&mut self, Ticket(stream): Ticket, message: &[u8], is_last: bool) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
         call.queue.extend_from_slice(&prefix(false, message.len() as u64));
@@ -206,14 +226,14 @@ impl Client {
         self.pump(stream);
     }
 
-    /// Ends the request.
+    /// Ends the request after any queued messages. The response may continue.
     pub fn end(&mut self, Ticket(stream): Ticket) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
         call.request = Request::Ending;
         self.pump(stream);
     }
 
-    /// Gives a call up. Nothing more is heard of it.
+    /// Cancels a call. No further events are reported for it.
     pub fn cancel(&mut self, Ticket(stream): Ticket) {
         if self.calls.remove(&stream).is_some() {
             self.blocked.remove(&stream);
@@ -221,7 +241,8 @@ impl Client {
         }
     }
 
-    /// The call's reader has room for what may come next.
+    /// Signals that the caller can accept more data for this call. Reopens the call's receive window if at
+    /// least half of it has been used.
     pub fn release(&mut self, Ticket(stream): Ticket) {
         if self.owes(Ticket(stream))
             && let Some(call) = self.calls.get_mut(&stream)
@@ -230,32 +251,33 @@ impl Client {
         }
     }
 
-    /// Whether [`Client::release`] would open the call's window.
+    /// Returns whether [`Client::release`] would send a WINDOW_UPDATE for this call.
     pub fn owes(&self, Ticket(stream): Ticket) -> bool {
         self.calls.get(&stream).is_some_and(|call| call.owed >= WINDOW / 2)
     }
 
-    /// Bytes of the call's messages that wait for windows.
+    /// Returns the number of request bytes of this call that are blocked by flow control.
     pub fn queued(&self, Ticket(stream): Ticket) -> usize {
         self.calls.get(&stream).map_or(0, |call| call.queue.len())
     }
 
-    /// Calls under way.
+    /// Returns the number of calls in flight.
     pub fn len(&self) -> usize {
         self.calls.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether no call is in flight.
     pub fn is_empty(&self) -> bool {
         self.calls.is_empty()
     }
 
-    /// What is to be sent next.
+    /// Returns the bytes that are waiting to be written to the socket.
     pub fn output(&self) -> &[u8] {
         &self.out[self.sent..]
     }
 
-    /// So much of it was.
+    /// Records that the first `bytes` bytes of [`Self::output`] were written. `bytes` must not exceed its
+    /// length.
     pub fn consume_output(&mut self, bytes: usize) {
         self.sent += bytes;
         if self.sent == self.out.len() {
@@ -263,14 +285,19 @@ impl Client {
             self.out.shrink_to(OUTPUT_KEPT_BYTES_MAX);
             self.sent = 0;
         } else if self.sent >= OUTPUT_KEPT_BYTES_MAX.max(self.out.len() / 2) {
-            // There may be more to send for as long as the server is busy.
+            // Under sustained load the buffer may never become empty, so discard the part that has been sent.
             self.out.drain(..self.sent);
             self.sent = 0;
         }
     }
 
-    /// Takes bytes off the front of `input` up to the next event; what is left without one is incomplete. Errors end the
-    /// connection, and all its calls with it.
+    /// Consumes bytes from the front of `input` until they produce an event. Returns `None` if more input is
+    /// needed; any bytes left in `input` are an incomplete frame.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the server violates the protocol or sends GOAWAY with an error code. The
+    /// connection and all of its calls have then failed.
     pub fn poll_event<'i>(&mut self, input: &mut &'i [u8]) -> Result<Option<Event<'i>>, ConnectionError> {
         loop {
             if let Some(body) = self.body {
@@ -284,7 +311,8 @@ impl Client {
                 && head[3] == kind::DATA
             {
                 let left = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
-                let stream = frame::number(&head[5..]).expect("four bytes");
+                let stream =
+                    frame::number(&head[5..]).expect("a frame header ends with a four-byte stream ID");
                 *input = &input[HEAD_LEN..];
                 self.body = Some(Body { stream, left });
                 self.note_received(stream, left as u32);
@@ -297,7 +325,8 @@ impl Client {
         }
     }
 
-    /// The next piece of a body; none if the frame is over, or the input.
+    /// Consumes the next part of the current DATA frame. Returns `None` if that produces no event, for
+    /// example because the frame or the input is exhausted.
     fn take_body<'i>(&mut self, body: Body, input: &mut &'i [u8]) -> Option<Event<'i>> {
         let here = body.left.min(input.len());
         if here == 0 {
@@ -312,7 +341,7 @@ impl Client {
             self.body = Some(Body { left: body.left - len, ..body });
             taken
         };
-        // Of a call that was given up, whatever comes is nobody's.
+        // Discard data for a call that has been cancelled.
         let Some(call) = self.calls.get_mut(&body.stream) else {
             take(here);
             return None;
@@ -353,7 +382,7 @@ impl Client {
                 }
             }
             kind::RST_STREAM if self.forget(frame.stream) => {
-                let status = Status::new(Code::Unavailable, "the call was reset");
+                let status = Status::new(Code::Unavailable, "the server reset the call");
                 return Ok(Some(Event::End { call: Ticket(frame.stream), status }));
             }
             kind::SETTINGS if !frame.has(flag::ACK) => {
@@ -387,7 +416,10 @@ impl Client {
             kind::GOAWAY => {
                 let reason = frame.payload.get(4..).and_then(frame::number).unwrap_or(0);
                 if reason != Reason::NoError as u32 {
-                    return Err(ConnectionError { reason: Reason::NoError, text: "the server gave up" });
+                    return Err(ConnectionError {
+                        reason: Reason::NoError,
+                        text: "server closed the connection",
+                    });
                 }
             }
             _ => {}
@@ -395,12 +427,16 @@ impl Client {
         Ok(None)
     }
 
-    /// Fields of an answer: its first ones say little, its last ones how the call ended.
+    /// Handles a complete header block. Initial headers are ignored, and a block with `grpc-status` ends the
+    /// call.
     fn on_fields(&mut self, stream: u32) -> Result<Option<Event<'static>>, ConnectionError> {
         let decoded = self.decoder.decode(&self.block, &mut self.fields);
         self.block.clear();
         if decoded.is_err() {
-            return Err(ConnectionError { reason: Reason::CompressionError, text: "fields" });
+            return Err(ConnectionError {
+                reason: Reason::CompressionError,
+                text: "malformed response headers",
+            });
         }
         let value =
             |wanted: &[u8]| self.fields.iter_text().find(|(name, _)| *name == wanted).map(|(_, value)| value);
@@ -420,7 +456,7 @@ impl Client {
         }
     }
 
-    /// Sends what a call has to say, as far as windows allow.
+    /// Writes as much of a call's queued data as flow control allows.
     fn pump(&mut self, stream: u32) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
         let room = call.queue.len().min(call.window.room()).min(self.window.room());
@@ -448,7 +484,7 @@ impl Client {
 }
 
 fn overflow() -> ConnectionError {
-    ConnectionError { reason: Reason::FlowControlError, text: "window" }
+    ConnectionError { reason: Reason::FlowControlError, text: "flow-control window overflow" }
 }
 
 #[cfg(test)]

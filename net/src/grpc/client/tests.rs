@@ -1,4 +1,5 @@
-//! The client against our own server, byte by byte and in heaps.
+//! Tests of [`Client`] against Kontiki's own gRPC server, with the bytes delivered in chunks of various
+//! sizes.
 
 use std::time::Instant;
 
@@ -13,11 +14,11 @@ fn route(_: &str, method: &str) -> Lookup {
     }
 }
 
-/// Both ends of a connection. The server answers each message with itself, twice over.
+/// A client connected to a server that responds to each message with two copies of its contents.
 struct Pair {
     client: Client,
     server: Server,
-    /// Bytes that go over at once.
+    /// Maximum number of bytes delivered at a time.
     piece: usize,
     to_server: Vec<u8>,
     to_client: Vec<u8>,
@@ -39,7 +40,7 @@ impl Pair {
         }
     }
 
-    /// Until nothing moves any more.
+    /// Exchanges bytes until neither side has output.
     fn run(&mut self) {
         while self.serve() | self.hear() {}
     }
@@ -98,7 +99,7 @@ impl Pair {
 }
 
 #[test]
-fn calls_come_and_go_in_pieces_of_any_size() {
+fn calls_complete_with_any_chunk_size() {
     for piece in [1, 7, 100_000] {
         let mut pair = Pair::new(piece);
         let one = pair.client.begin("/t.T/One", &[]);
@@ -123,7 +124,7 @@ fn calls_come_and_go_in_pieces_of_any_size() {
     }
 }
 
-/// Longer than all windows, in both directions and on several calls at once.
+/// Sends messages larger than all windows, in both directions and on several calls at once.
 #[test]
 fn long_messages_wait_for_windows() {
     let mut pair = Pair::new(64 << 10);
@@ -136,7 +137,7 @@ fn long_messages_wait_for_windows() {
 }
 
 #[test]
-fn a_call_that_is_given_up_is_heard_of_no_more() {
+fn cancelled_call_produces_no_further_events() {
     let mut pair = Pair::new(usize::MAX);
     let many = pair.client.begin("/t.T/Many", &[]);
     pair.run();
@@ -147,9 +148,9 @@ fn a_call_that_is_given_up_is_heard_of_no_more() {
     assert_eq!(pair.heard, ["cancelled"]);
 }
 
-/// Found by reviews: the assertion on the length of all fields ended the member, by one long value and by four that are not.
+/// The headers must fit in one frame, whether one value is too long or only their total is.
 #[test]
-fn fields_of_any_length_are_passed_on() {
+fn oversized_header_values_do_not_panic() {
     for len in [60_000, VALUE_LEN_MAX] {
         let mut pair = Pair::new(usize::MAX);
         let long = vec![b'x'; len];
@@ -170,5 +171,9 @@ fn output_that_is_never_all_sent_does_not_grow() {
         client.cancel(call);
         client.consume_output(client.output().len() - 1);
     }
-    assert!(client.out.capacity() <= 4 * OUTPUT_KEPT_BYTES_MAX, "{} bytes", client.out.capacity());
+    assert!(
+        client.out.capacity() <= 4 * OUTPUT_KEPT_BYTES_MAX,
+        "the output buffer grew to {} bytes",
+        client.out.capacity()
+    );
 }

@@ -1,7 +1,6 @@
-//! Calls over an HTTP/2 connection. See the [module](super) for the contract; here is the caller's half of it: answers,
-//! time and output.
+//! The gRPC server for one connection: its public interface, responses and timeouts. `receive.rs` turns
+//! received frames into events, and the [parent module](super) describes how to drive a server.
 
-// From frames to events.
 mod receive;
 
 use super::call::{Call, CallId, KEPT_BYTES_MAX, Stage, live};
@@ -18,57 +17,57 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Instant;
 
-/// What a [`Server`] needs to know beforehand.
+/// The configuration of a [`Server`].
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// The HTTP/2 part.
+    /// The configuration of the HTTP/2 connection.
     pub http: h2::Config,
-    /// Longest request message; etcd's is `--max-request-bytes` + 512 KiB.
+    /// Maximum length of a request message, in bytes. etcd uses `--max-request-bytes` plus 512 KiB.
     pub message_len_max: usize,
-    /// The route table.
+    /// The function that maps service and method names to methods.
     pub route: Route,
 }
 
-/// What clients want, as far as the caller must know.
+/// An event that the service layer must handle.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// A call of a method that takes one message, complete. To be answered.
+    /// A call with a single request message has arrived in full. The caller must respond to it.
     Request {
-        /// The call.
+        /// The new call.
         call: CallId,
-        /// As the route table numbers it.
+        /// The method's ID in the route table.
         method: MethodId,
-        /// Fields of the request.
+        /// The request headers.
         metadata: &'a Metadata,
-        /// The message, inflated; from the input where it lies there in one piece.
+        /// The decompressed request message. If possible, it is borrowed directly from the input.
         message: &'a [u8],
     },
-    /// A call of a method that takes a stream of messages. To be answered.
+    /// A call with a stream of request messages has started. The caller must eventually finish it.
     Call {
-        /// The call.
+        /// The new call.
         call: CallId,
-        /// As the route table numbers it.
+        /// The method's ID in the route table.
         method: MethodId,
-        /// Fields of the request.
+        /// The request headers.
         metadata: &'a Metadata,
     },
-    /// The next message of a streaming call.
+    /// A request message arrived on a streaming call.
     Message {
-        /// The call.
+        /// The call that the message belongs to.
         call: CallId,
-        /// As the route table numbers it.
+        /// The method's ID in the route table.
         method: MethodId,
-        /// The message, inflated.
+        /// The decompressed request message.
         message: &'a [u8],
     },
     /// The client of a streaming call has sent its last message.
     HalfClosed {
-        /// The call, still to be answered.
+        /// The call, which the caller must still finish.
         call: CallId,
     },
-    /// The call is over; answers to it are ignored.
+    /// The call ended before the caller finished it. Further responses to it are ignored.
     Cancelled {
-        /// The call.
+        /// The call that was cancelled.
         call: CallId,
     },
 }
@@ -78,34 +77,37 @@ pub enum Event<'a> {
 pub struct Server {
     config: Config,
     http: Connection,
-    /// By slot of the call's stream.
+    /// The calls, indexed by the slot of their HTTP/2 stream.
     calls: Vec<Call>,
     tally: Rc<Tally>,
+    /// The deadlines that clients set with `grpc-timeout`.
     deadlines: Deadlines,
-    /// Calls that wait for the rest of a message.
+    /// The deadlines for completing partially received messages.
     unfinished: Deadlines,
-    /// Calls of the current input whose message was not complete when they were last seen.
+    /// Calls seen in the current input with an incomplete message. They get a message deadline if it is still
+    /// incomplete when the input is exhausted.
     begun: Vec<CallId>,
-    /// Ended from outside, yet to be reported.
+    /// Aborted calls for which [`Event::Cancelled`] has not been returned yet.
     cancelled: VecDeque<CallId>,
-    /// Requests that are no calls.
+    /// Requests on this connection that are not gRPC calls.
     pages: Pages,
-    /// The call whose inbox may hold another message.
+    /// The call whose inbox may contain another complete message.
     draining: Option<CallId>,
-    /// The call whose inbox was lent out with the last event and is free now.
+    /// The call whose message the last event borrowed from a buffer. The next poll frees that message.
     lent: Option<CallId>,
+    /// Buffer for a request message after decompression.
     inflated: Vec<u8>,
-    /// An answer before its compression.
+    /// Buffer for a response message before compression.
     plain: Vec<u8>,
 }
 
 impl Server {
-    /// The server of a connection just accepted, which counts its calls for itself.
+    /// Creates the server for a newly accepted connection, with statistics of its own.
     pub fn new(config: Config, now: Instant) -> Server {
         Server::counting(config, now, Rc::default())
     }
 
-    /// The same, counting for all connections of a core.
+    /// Creates the server for a newly accepted connection, counting its calls in the shared `stats`.
     pub fn counting(config: Config, now: Instant, tally: Rc<Tally>) -> Server {
         Server {
             config,
@@ -124,8 +126,14 @@ impl Server {
         }
     }
 
-    /// Takes bytes off the front of `input` up to the next event. `None`: nothing more in it, see
-    /// [`Self::wants_input`]. An error ends the connection and all its calls.
+    /// Consumes bytes from the front of `input` until they produce an event.
+    ///
+    /// Returns `None` if `input` has no further complete frame, or if [`Self::wants_input`] is false.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the peer violates HTTP/2 or exceeds a limit. This ends the connection and all of
+    /// its calls.
     pub fn poll_event<'s, 'i: 's>(
         &'s mut self,
         now: Instant,
@@ -135,25 +143,36 @@ impl Server {
         Ok(Some(self.borrow(ready)))
     }
 
-    /// Whether more input is taken before the output has gone out.
+    /// Returns whether the connection accepts more input. It does not while too much output is pending, or
+    /// after it has been closed.
     pub fn wants_input(&self) -> bool {
         self.http.wants_input()
     }
 
-    /// Answers a call with the one message `encode` appends, and success.
+    /// Sends the message that `encode` appends and ends the call successfully. Returns `false` if the call
+    /// has already ended.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a message started with [`Self::begin_message`] is incomplete.
     pub fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         self.send_message(id, encode) && self.finish(id, &Status::OK)
     }
 
-    /// Ends a call with an error.
+    /// Ends a call with an error status. Returns `false` if the call has already ended.
     pub fn reply_error(&mut self, id: CallId, status: &Status) -> bool {
         self.finish(id, status)
     }
 
-    /// Sends the message `encode` appends; what windows do not allow yet is queued, see [`Self::queued`].
+    /// Sends the message that `encode` appends, queueing what flow control does not allow yet (see
+    /// [`Self::queued`]). Returns `false` if the call has already ended.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a message started with [`Self::begin_message`] is incomplete.
     pub fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         let Some(call) = self.open_answer(id) else { return false };
-        assert!(call.message_left == 0, "{} bytes of the last message are missing", call.message_left);
+        assert!(call.message_left == 0, "the previous message still needs {} bytes", call.message_left);
         let (method, gzip) = (call.method, call.metadata.gzip);
         if !gzip {
             let mut len = 0;
@@ -169,7 +188,7 @@ impl Server {
         encode(&mut self.plain);
         self.tally.on_sent(method, self.plain.len() as u64);
         let plain = &self.plain;
-        // As in grpc-go, an empty message is left as it is.
+        // Like grpc-go, do not compress an empty message.
         self.http.send_data(id.0, |out| match plain.is_empty() {
             true => frame::put(out, false, |_| {}),
             false => frame::put(out, true, |out| gzip::deflate(plain, out)),
@@ -178,10 +197,18 @@ impl Server {
         true
     }
 
-    /// Begins a message of exactly `len` bytes, which [`Self::push_chunk`] brings; [`Self::poll_writable`] asks for
-    /// them. It is never compressed: gRPC allows that for any message, and its length would be unknown otherwise.
+    /// Starts a response message of exactly `len` bytes. The caller supplies the contents with
+    /// [`Self::push_chunk`] when [`Self::poll_writable`] reports the call.
     ///
-    /// False if nothing is to be pushed: the call is over, or ends here because no client could take so long a message.
+    /// The message is never compressed, because its compressed length would not be known in advance. gRPC
+    /// allows any message to be sent uncompressed.
+    ///
+    /// Returns `false` if the call has already ended, or if `len` exceeds [`frame::SENT_LEN_MAX`], which
+    /// fails the call with `ResourceExhausted`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the previous message of the call is incomplete.
     pub fn begin_message(&mut self, id: CallId, len: u64) -> bool {
         if len > frame::SENT_LEN_MAX {
             let text =
@@ -190,7 +217,7 @@ impl Server {
             return false;
         }
         let Some(call) = self.open_answer(id) else { return false };
-        assert!(call.message_left == 0, "{} bytes of the last message are missing", call.message_left);
+        assert!(call.message_left == 0, "the previous message still needs {} bytes", call.message_left);
         call.message_left = len;
         call.prefix = Some(frame::prefix(false, len));
         let method = call.method;
@@ -202,7 +229,15 @@ impl Server {
         true
     }
 
-    /// Appends part of the message begun. What exceeds the budget is queued, so keep it to about one record.
+    /// Adds the bytes that `encode` appends to the message started with [`Self::begin_message`]. Returns
+    /// `false` if the call has already ended.
+    ///
+    /// Bytes beyond the budget from [`Self::poll_writable`] are queued in memory, so exceed it by no more
+    /// than about one record.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the message becomes longer than announced.
     pub fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         let Some(call) = live(&mut self.calls, id) else { return false };
         let prefix = call.prefix.take();
@@ -212,7 +247,7 @@ impl Server {
             let start = out.len();
             encode(out);
             let pushed = (out.len() - start) as u64;
-            assert!(pushed <= *left, "{pushed} bytes pushed where {left} were left");
+            assert!(pushed <= *left, "pushed {pushed} bytes, but the message needs only {left} more");
             *left -= pushed;
         });
         if *left > 0 {
@@ -221,12 +256,16 @@ impl Server {
         true
     }
 
-    /// Ends a call. Before any message, an error is a single HEADERS frame, as grpc-go sends it.
+    /// Ends a call with `status`. Returns `false` if the call has already ended.
+    ///
+    /// If no message has been sent, the response is a single HEADERS frame, as in grpc-go. If a message is
+    /// incomplete, the stream is reset instead.
     pub fn finish(&mut self, id: CallId, status: &Status) -> bool {
         let Some(call) = live(&mut self.calls, id) else { return false };
         call.end(status.code, &self.tally);
         if call.message_left > 0 {
-            // Trailers would cut a message short, which clients take for success or a riddle.
+            // Trailers would truncate the message, which a client could mistake for success or report as a
+            // confusing error.
             self.http.reset(id.0, Reason::InternalError);
         } else if call.headers_sent {
             self.http.finish(id.0, &trailers(status, &percent_encoded(&status.message)));
@@ -237,19 +276,23 @@ impl Server {
         true
     }
 
-    /// The next request that is no call, on a web's port. Each wants [`Self::begin_page`] and [`Self::end_page`].
+    /// Takes the next complete plain HTTP request. The caller must respond with [`Self::begin_http_response`]
+    /// and [`Self::end_http_response`].
+    ///
+    /// Such requests occur only if [`h2::Config::serves_http`] is set.
     pub fn poll_page(&mut self) -> Option<Page> {
         self.pages.poll()
     }
 
-    /// Begins the answer to such a request: `fields` begin with `:status`.
+    /// Sends the response headers for a plain HTTP request. The first of `fields` must be `:status`.
     pub fn begin_page(&mut self, id: CallId, fields: &[Field<'_>]) {
         if self.http.is_writable(id.0) {
             self.http.send_headers(id.0, fields);
         }
     }
 
-    /// Adds to it; what windows do not allow yet is queued, see [`Self::queued`]. False if nobody wants it any more.
+    /// Sends part of the body of a plain HTTP response, queueing what flow control does not allow yet (see
+    /// [`Self::queued`]). Returns `false` if the stream was reset or the response has ended.
     pub fn push_page(&mut self, id: CallId, body: &[u8]) -> bool {
         let is_wanted = self.http.is_writable(id.0);
         if is_wanted && !body.is_empty() {
@@ -258,7 +301,7 @@ impl Server {
         is_wanted
     }
 
-    /// Ends it.
+    /// Ends a plain HTTP response and releases the memory accounted for its request.
     pub fn end_page(&mut self, id: CallId) {
         if self.http.is_writable(id.0) {
             self.http.finish(id.0, &[]);
@@ -266,45 +309,58 @@ impl Server {
         self.pages.end(id, &mut self.http);
     }
 
-    /// Asks to be named by [`Self::poll_writable`] when the call has nothing queued and may send.
+    /// Asks [`Self::poll_writable`] to report the call once it has nothing queued and can send more.
     pub fn want_writable(&mut self, id: CallId) {
         if live(&mut self.calls, id).is_some() {
             self.http.want_writable(id.0);
         }
     }
 
-    /// The next call to write to, fairly in turn, and how many bytes it should add. It is asked once per wish.
+    /// Returns the next writable call in round-robin order, and the number of bytes that it should send. A
+    /// call is reported once each time it is registered.
     pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
         let (stream, budget) = self.http.poll_writable()?;
         Some((CallId(stream), budget))
     }
 
-    /// Bytes of the call waiting for windows: a stream of messages should pause when it is not 0.
+    /// Returns the number of response bytes queued for the call. A response stream should pause while this is
+    /// not 0.
     pub fn queued(&mut self, id: CallId) -> usize {
         self.http.queued(id.0)
     }
 
-    /// Whether the call is still in flight.
+    /// Returns whether the call is still in flight.
     pub fn is_live(&self, id: CallId) -> bool {
         self.calls.get(id.0.slot()).is_some_and(|call| call.id == id && call.stage != Stage::Done)
     }
 
-    /// What the driver should send next.
+    /// Returns the bytes that are waiting to be written to the socket.
     pub fn output(&self) -> &[u8] {
         self.http.output()
     }
 
-    /// The socket took the first `bytes` of the output.
+    /// Records that the first `bytes` bytes of the output were written.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `bytes` exceeds the length of [`Self::output`].
     pub fn consume_output(&mut self, now: Instant, bytes: usize) {
         self.http.consume_output(now, bytes);
     }
 
-    /// When [`Self::handle_timeout`] must be called next.
+    /// Returns the time at which [`Self::handle_timeout`] must be called next.
     pub fn next_timeout(&self) -> Option<Instant> {
         self.http.next_timeout().into_iter().chain(self.deadlines.next()).chain(self.unfinished.next()).min()
     }
 
-    /// Does what time asks for; calls past their deadline are answered here and reported as cancelled. True if there were any.
+    /// Runs the timers that have expired, and returns whether any call timed out.
+    ///
+    /// Such a call fails with `DeadlineExceeded`. If the caller knows about it, the next poll returns
+    /// [`Event::Cancelled`].
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the connection itself timed out. See [`Connection::handle_timeout`].
     pub fn handle_timeout(&mut self, now: Instant) -> Result<bool, ConnectionError> {
         self.http.handle_timeout(now)?;
         let mut ended = false;
@@ -317,55 +373,58 @@ impl Server {
         Ok(self.end_unfinished(now) || ended)
     }
 
-    /// Begins a graceful end: no new calls, those in flight go on.
+    /// Starts a graceful shutdown. Calls in flight continue, and the client is told not to start new ones.
     pub fn shutdown(&mut self, now: Instant) {
         self.http.shutdown(now);
     }
 
-    /// Ends the connection at once; the driver sends the output and closes.
+    /// Closes the connection immediately with a GOAWAY frame. The caller then sends the output and closes the
+    /// socket.
     pub fn close(&mut self, reason: Reason, debug_data: &[u8]) {
         self.http.close(reason, debug_data);
     }
 
-    /// The connection is gone, and the calls in flight with it.
+    /// Records that the socket has closed, and counts all calls in flight as cancelled.
     pub fn on_closed(&mut self) {
         for call in self.calls.iter_mut().filter(|call| call.stage != Stage::Done) {
             call.end(Code::Canceled, &self.tally);
         }
     }
 
-    /// Whether a graceful end is complete.
+    /// Returns whether a graceful shutdown has completed.
     pub fn is_drained(&self) -> bool {
         self.http.is_drained()
     }
 
-    /// Number of streams not closed, a little more than the calls in flight.
+    /// Returns the number of open and half-closed streams, which may slightly exceed the number of calls in
+    /// flight.
     pub fn stream_count(&self) -> usize {
         self.http.stream_count()
     }
 
-    /// What the connection holds, by the ledger's accounting.
+    /// Returns the memory accounted to the connection, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.http.memory_bytes()
     }
 
-    /// The same without what idle streams cost.
+    /// Returns [`Self::memory_bytes`] without the fixed cost per stream.
     pub fn waiting_bytes(&self) -> usize {
         self.http.waiting_bytes()
     }
 
-    /// Whether an answer of `len` bytes would leave at once, or is so short that waiting costs nothing. Any other is
-    /// better sent piece by piece: what is queued is memory.
+    /// Returns whether a response of `len` bytes can be sent without queueing, or is small enough for
+    /// queueing not to matter. Other responses should be sent in chunks, because queued data occupies memory.
     pub fn has_room(&mut self, id: CallId, len: usize) -> bool {
         len <= QUEUED_ANSWER_BYTES_MAX || self.http.room(id.0) >= PREFIX_LEN + len
     }
 
-    /// Whether both ends are of this process.
+    /// Returns whether this is an internal connection. See [`h2::Config::is_internal`].
     pub fn is_own(&self) -> bool {
         self.http.is_own()
     }
 
-    /// Tells the ledger what the caller holds for a call beside what it queued; until the next word, or the call's end.
+    /// Sets the memory, in bytes, that the caller holds for a call in addition to its queued data. It counts
+    /// towards the connection's limit until it is set again or the call ends.
     pub fn charge(&mut self, id: CallId, bytes: usize) {
         if let Some(call) = live(&mut self.calls, id).filter(|call| call.charged_bytes != bytes) {
             call.charged_bytes = bytes;
@@ -373,22 +432,24 @@ impl Server {
         }
     }
 
-    /// What the fields of a call in flight say.
+    /// Returns the request headers of a call, or `None` if the call has ended.
     pub fn metadata(&mut self, id: CallId) -> Option<&Metadata> {
         live(&mut self.calls, id).map(|call| &call.metadata)
     }
 
-    /// What a call passed since it came.
+    /// Returns the timings of a call for the caller to update, or `None` if the call has ended.
     pub fn stages(&mut self, id: CallId) -> Option<&mut Stages> {
         live(&mut self.calls, id).map(|call| &mut call.stages)
     }
 
-    /// The limit that turned something away since this was last asked, by its name in [`h2::abuse`].
+    /// Returns the name of the last limit that caused a rejection since the previous call. The names are
+    /// defined in [`h2::abuse`].
     pub fn take_limit(&mut self) -> Option<&'static str> {
         self.http.take_limit()
     }
 
-    /// The call, with its response headers sent; `None` when it is over.
+    /// Sends the response headers if they have not been sent yet, and returns the call. Returns `None` if the
+    /// call has ended.
     fn open_answer(&mut self, id: CallId) -> Option<&mut Call> {
         let call = live(&mut self.calls, id)?;
         if !call.headers_sent {
@@ -402,7 +463,11 @@ impl Server {
         Some(call)
     }
 
-    /// Ends a call from our side before the caller did, and reports it if the caller knows of it.
+    /// Ends a call with `status`, and queues an [`Event::Cancelled`] if the call had been reported.
+    ///
+    /// # Panics
+    ///
+    /// May panic if `id` did not come from this server.
     pub fn abort(&mut self, id: CallId, status: &Status) {
         let announced = self.calls[id.0.slot()].stage == Stage::Announced;
         if self.finish(id, status) && announced {
@@ -411,14 +476,15 @@ impl Server {
     }
 }
 
-/// Answers with a single HEADERS frame.
+/// Sends a Trailers-Only response: a single HEADERS frame that includes the status.
 fn finish_early(http: &mut Connection, id: CallId, http_status: &[u8], content_type: &[u8], status: &Status) {
     let message = percent_encoded(&status.message);
     let [code, message] = trailers(status, &message);
     http.finish(id.0, &[(":status", http_status), ("content-type", content_type), code, message]);
 }
 
-/// Answers a person, with a text to read. Whoever speaks gRPC finds the status in the trailers.
+/// Responds with a text body for a person using a browser or `curl`. A gRPC client still finds the status in
+/// the trailers.
 fn finish_explained(http: &mut Connection, id: CallId, http_status: &[u8], status: &Status) {
     http.send_headers(id.0, &[(":status", http_status), ("content-type", b"text/plain; charset=utf-8")]);
     http.send_data(id.0, |out| out.extend_from_slice(EXPLANATION));
@@ -429,11 +495,11 @@ fn trailers<'a>(status: &Status, message: &'a [u8]) -> [(&'static str, &'a [u8])
     [("grpc-status", super::status::digits(status.code)), ("grpc-message", message)]
 }
 
-/// What a person is told.
-const EXPLANATION: &[u8] =
-    b"Over HTTP/2 this port speaks gRPC. Ask for /health, /version and /metrics over HTTP/1.1 (curl --http1.1).\n";
+/// The body of the response to a plain HTTP request on a gRPC-only HTTP/2 connection.
+const EXPLANATION: &[u8] = b"This port serves only gRPC over HTTP/2. \
+      Use HTTP/1.1 (curl --http1.1) for /health, /version and /metrics.\n";
 
-/// An answer this short is queued whatever the windows say.
+/// Size up to which a response is always sent in one piece, even if it has to be queued.
 const QUEUED_ANSWER_BYTES_MAX: usize = 512;
 
 const DEADLINE_TEXT: &str = "context deadline exceeded";

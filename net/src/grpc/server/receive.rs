@@ -1,7 +1,8 @@
-//! From frames to events: fields to calls, DATA to messages.
+//! Turns HTTP/2 events into gRPC events: headers become calls, and DATA frames become messages.
 //!
-//! The common request lies in one DATA frame and is handed on from the input. Everything else (split messages, several
-//! in one frame, compressed ones) goes through the call's inbox.
+//! A typical request fits in one DATA frame and is passed to the caller without copying. Messages that are
+//! split across frames, follow another message in the same frame, or are compressed go through a per-call
+//! buffer, the *inbox*.
 
 use super::super::call::{Call, CallId, KEPT_BYTES_MAX, Stage, live, live_in};
 use super::super::frame::{self, PREFIX_LEN, Parsed};
@@ -15,7 +16,7 @@ use crate::h2::{self, ConnectionError};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// An event whose borrows from the server are not taken yet.
+/// An [`Event`] that does not yet borrow from the server.
 pub(super) enum Ready<'i> {
     Request(CallId, Place<'i>),
     Call(CallId),
@@ -24,7 +25,7 @@ pub(super) enum Ready<'i> {
     Cancelled(CallId),
 }
 
-/// Where a message lies.
+/// The buffer that holds a received message.
 pub(super) enum Place<'i> {
     Input(&'i [u8]),
     Inbox(Range<usize>),
@@ -32,8 +33,10 @@ pub(super) enum Place<'i> {
 }
 
 impl Server {
-    /// Goes on until there is something to report. What is reported may still lie in the server, so the borrow is
-    /// taken afterwards, by [`Self::borrow`].
+    /// Processes input until there is an event to report.
+    ///
+    /// The loop needs mutable access to the server, so it cannot return references into it.
+    /// [`Self::borrow_event`] creates them afterwards.
     pub(super) fn step<'i>(
         &mut self,
         now: Instant,
@@ -118,9 +121,10 @@ impl Server {
         None
     }
 
-    /// Sets the time of messages that were not complete in the input that began them. The usual call never gets here
-    /// with its message missing, and costs no entry. Of a stream one entry is in the heap, however many messages come in
-    /// parts.
+    /// Sets deadlines for messages that are still incomplete when the input is exhausted.
+    ///
+    /// A typical call arrives together with its message, so it never needs a heap entry. A streaming call has
+    /// at most one entry, no matter how many of its messages arrive in parts.
     fn time_unfinished(&mut self, now: Instant) {
         let mut begun = std::mem::take(&mut self.begun);
         let due = now + MESSAGE_TIME_MAX;
@@ -139,7 +143,7 @@ impl Server {
         self.begun = begun;
     }
 
-    /// A message of the call is due.
+    /// Adds a heap entry for the deadline of the call's incomplete message.
     fn time_message(&mut self, due: Instant, id: CallId) {
         let calls = &self.calls;
         let waits =
@@ -147,7 +151,7 @@ impl Server {
         self.unfinished.add(due, id, self.http.stream_count(), waits);
     }
 
-    /// Ends calls whose message came in part and then stayed out.
+    /// Aborts calls whose incomplete message has passed its deadline. Returns whether there were any.
     pub(super) fn end_unfinished(&mut self, now: Instant) -> bool {
         let mut ended = false;
         while let Some(id) = self.unfinished.poll_due(now) {
@@ -163,7 +167,7 @@ impl Server {
                     self.abort(id, &Status::new(Code::DeadlineExceeded, MESSAGE_LATE));
                     ended = true;
                 }
-                // The message it was set for came, and another one has begun since.
+                // The entry was for a message that has since arrived. Set a new one for the current message.
                 Some(due) => self.time_message(due, id),
                 None => {}
             }
@@ -183,14 +187,15 @@ impl Server {
 
     fn on_data<'i>(&mut self, id: CallId, payload: &'i [u8], end_stream: bool) -> Option<Ready<'i>> {
         let Some(call) = live(&mut self.calls, id) else {
-            // A body in JSON is a third longer than its message, and has room for names.
+            // This is the body of a plain HTTP request. Base64 makes JSON a third longer than the protobuf
+            // message, and field names add more.
             let len_max = 2 * self.config.message_len_max;
             self.pages.on_data(id, payload, end_stream, len_max, &mut self.http);
             return None;
         };
         call.half_closed |= end_stream;
         if call.kind == MethodKind::OneMessage && call.stage == Stage::Announced {
-            // grpc-go answers by the first message and never looks at another.
+            // Like grpc-go, use the first request message and ignore any others.
             return None;
         }
         if call.inbox.is_empty()
@@ -228,7 +233,7 @@ impl Server {
         announced.then_some(Ready::Cancelled(id))
     }
 
-    /// The next thing to report of what a call has received.
+    /// Returns the next event from a call's inbox: a complete message, or the end of the request stream.
     fn next_message<'i>(&mut self, id: CallId) -> Option<Ready<'i>> {
         let call = live(&mut self.calls, id)?;
         if call.kind == MethodKind::OneMessage && call.stage == Stage::Announced {
@@ -264,10 +269,12 @@ impl Server {
         })
     }
 
-    /// No complete message is there: wait for the rest, or end what ended.
+    /// Handles an inbox without a complete message. Waits for more data if the request is still open, and
+    /// otherwise reports the end of the stream or fails the call.
     fn on_incomplete<'i>(&mut self, id: CallId, missing: usize) -> Option<Ready<'i>> {
         let call = live(&mut self.calls, id)?;
-        // grpc-go reads prefix and message apart, and takes an end inside the prefix for the end of messages.
+        // grpc-go reads the prefix and the message separately, and treats EOF within the prefix as a normal
+        // end of the stream.
         let empty = call.inbox.len() - call.inbox_read < PREFIX_LEN;
         if !call.half_closed {
             if call.needs_time() {
@@ -297,7 +304,7 @@ impl Server {
         gzip::inflate(&call.inbox[message], self.config.message_len_max, &mut self.inflated)
     }
 
-    /// Frees what the last event borrowed.
+    /// Frees the buffered message that the previous event borrowed.
     fn take_back(&mut self) {
         let Some(id) = self.lent.take() else { return };
         self.inflated.clear();
@@ -308,7 +315,7 @@ impl Server {
         }
     }
 
-    /// The event itself.
+    /// Converts `ready` into an [`Event`] that borrows from the server.
     pub(super) fn borrow<'s, 'i: 's>(&'s self, ready: Ready<'i>) -> Event<'s> {
         let call_of = |id: CallId| &self.calls[id.0.slot()];
         let bytes = |id: CallId, place: Place<'i>| match place {
@@ -334,8 +341,9 @@ impl Server {
     }
 }
 
-/// Timeouts below this have passed before any answer could be made; Go's context says so for a nanosecond.
+/// A call with a shorter timeout fails immediately, because it would expire before any response could be
+/// built. etcd does the same for a timeout of one nanosecond.
 const TIMEOUT_MIN: Duration = Duration::from_micros(10);
-/// Room for calls begun in one input that is kept.
+/// Capacity that `incomplete_calls` retains between inputs.
 const BEGUN_KEPT_MAX: usize = 256;
 const FULL_TEXT: &str = "grpc: connection holds too much memory";

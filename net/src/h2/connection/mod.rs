@@ -1,6 +1,6 @@
-//! One connection: its state, the calls of the layer above, preface, shutdown and timeouts.
+//! The HTTP/2 connection state machine: its public interface, the preface, shutdown and timeouts. The
+//! handlers for received frames are in `receive.rs`.
 
-// What each frame of the peer does.
 mod receive;
 
 use super::abuse::{self, Meter, PingRule};
@@ -13,20 +13,29 @@ use super::stream::{State, StreamKey, Streams};
 use crate::hpack::{Decoder, FieldList, encode::Field};
 use std::time::{Duration, Instant};
 
-/// What the operator may choose.
+/// The configuration of an HTTP/2 connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// `--max-concurrent-streams`; `None` announces and enforces no limit.
+    /// The value of `--max-concurrent-streams`. With `None`, streams are limited only by memory.
     pub max_concurrent_streams: Option<u32>,
-    /// `--grpc-keepalive-min-time`: closest distance of a client's PINGs while a call waits in silence.
+    /// The value of `--grpc-keepalive-min-time`: the minimum interval between a client's PINGs while it has
+    /// open streams but receives no responses.
     pub ping_interval_min: Duration,
-    /// `--grpc-keepalive-interval`: silence after which we send a PING.
+    /// The value of `--grpc-keepalive-interval`: how long the client may be silent before the server sends a
+    /// PING.
     pub keepalive_interval: Duration,
-    /// `--grpc-keepalive-timeout`: how long its answer may take.
+    /// The value of `--grpc-keepalive-timeout`: how long the server waits for a reply to its PING.
     pub keepalive_timeout: Duration,
-    /// Whether the port is the web's: one behind TLS, where etcd lets Go's web server speak HTTP/2 and not gRPC's own.
+    /// Whether the connection serves plain HTTP requests as well as gRPC, as on a TLS port.
+    ///
+    /// etcd handles such connections with Go's `net/http` instead of grpc-go, so they use the SETTINGS of
+    /// `net/http` and do not apply grpc-go's PING policy.
     pub is_web: bool,
-    /// Whether the peer is another core of this process, which speaks for many clients and does not harm us.
+    /// Whether this is an internal connection, on which a frontend thread of this process forwards the calls
+    /// of many clients.
+    ///
+    /// An internal connection is trusted. It has a higher memory limit, and the frame counters and peer
+    /// timeouts do not apply to it.
     pub is_own: bool,
 }
 
@@ -43,82 +52,87 @@ impl Default for Config {
     }
 }
 
-/// What the peer did, as far as the layer above must know.
+/// An action of the peer that the caller must handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event<'a> {
-    /// A stream opened; its fields are in [`Connection::fields`] until the next poll.
+    /// The peer opened a stream. [`Connection::fields`] returns its headers until the next poll.
     Headers {
         /// The new stream.
         stream: StreamKey,
-        /// No body follows.
+        /// Whether the request has no body.
         end_stream: bool,
     },
-    /// Part of a body. Trailers arrive as an empty last part: gRPC requests say nothing in them.
+    /// Part of a request body arrived. Trailers are reported as an empty final part, because gRPC requests do
+    /// not use them.
     Data {
-        /// An open stream.
+        /// The stream that the data belongs to.
         stream: StreamKey,
-        /// Without padding, possibly empty.
+        /// The data without padding. It may be empty.
         payload: &'a [u8],
-        /// The body is complete.
+        /// Whether this is the last part of the body.
         end_stream: bool,
     },
-    /// The stream is gone: reset by the peer, or by us because of an error of the peer's.
+    /// The stream was reset, either by the peer or by the server because of the peer's error.
     Reset {
-        /// A key that is dead from now on.
+        /// The key of the stream, which is no longer valid.
         stream: StreamKey,
     },
 }
 
-/// The server side of one HTTP/2 connection. See the [module](super) for the order of calls.
+/// The server side of one HTTP/2 connection. The [module documentation](super) describes how to drive it.
 #[derive(Debug)]
 pub struct Connection {
     config: Config,
     phase: Phase,
     decoder: Decoder,
     fields: FieldList,
-    /// A header block that did not end in its first frame.
+    /// Set while a header block is waiting for CONTINUATION frames. Its bytes are in `header_block`.
     assembly: Option<Assembly>,
     header_block: Vec<u8>,
     streams: Streams,
     sender: Sender,
     recv_window: RecvWindow,
-    /// For the web's ports.
+    /// Used only if [`Config::serves_http`] is set.
     cutter: Cutter,
     meter: Meter,
     ping_rule: PingRule,
-    /// Acks and resets that went into the output since it was last empty.
+    /// Acknowledgements and resets added to the output since it was last empty.
     control_replies: usize,
     shutdown: Shutdown,
     opened_at: Instant,
-    /// When bytes last came in.
+    /// The time at which input was last consumed.
     read_at: Instant,
-    /// Since when output has waited for the socket, if somebody has seen it wait.
+    /// The time since which pending output has made no progress, or `None` if no pending output has been
+    /// observed.
     unwritten_since: Option<Instant>,
-    /// Our unanswered keep-alive PING.
+    /// The time at which the outstanding keep-alive PING was sent.
     ping_sent_at: Option<Instant>,
-    /// Memory the layer above holds for open streams, for the ledger.
+    /// Memory that the caller holds for open streams. It counts towards the connection's limit.
     held_bytes: usize,
-    /// The limit that last turned something away, for the log.
+    /// The name of the limit that most recently caused a rejection, kept for logging.
     limit: Option<&'static str>,
 }
 
-/// How far the opening has come (§3.4).
+/// The lifecycle of a connection, starting with the handshake of §3.4.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 enum Phase {
+    /// Waiting for the client's preface.
     Preface,
+    /// Waiting for the client's first SETTINGS frame.
     Settings,
     Open,
-    /// An error was returned.
+    /// The connection failed or was closed, and accepts no more input.
     Dead,
 }
 
-/// How far the closing has come (§6.8).
+/// The progress of a graceful shutdown (§6.8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shutdown {
     No,
-    /// The first GOAWAY is out; the second follows the answer to the PING behind it, or the deadline.
+    /// The first GOAWAY and a PING have been sent. The final GOAWAY follows when the PING is acknowledged or
+    /// this deadline passes.
     Announced(Instant),
-    /// Streams above this one are ignored.
+    /// The final GOAWAY has been sent. Streams with a higher ID than this are ignored.
     Final(u32),
 }
 
@@ -131,7 +145,7 @@ struct Assembly {
 }
 
 impl Connection {
-    /// A connection just accepted. Our SETTINGS are in the output already.
+    /// Creates the state for a newly accepted connection. The output already contains the server's SETTINGS.
     pub fn new(config: Config, now: Instant) -> Connection {
         let mut sender = Sender::new();
         let put_settings = if config.is_web { settings::put_web } else { settings::put_own };
@@ -161,10 +175,15 @@ impl Connection {
         }
     }
 
-    /// Takes frames off the front of `input` up to the next event.
+    /// Consumes frames from the front of `input` until one produces an event.
     ///
-    /// `None` means that the input holds no further complete frame, or that [`Self::wants_input`] is false: then the
-    /// output must go out before the rest of the input is offered again.
+    /// Returns `None` if `input` has no further complete frame, or if [`Self::wants_input`] is false. In the
+    /// second case, send the output and then call this again with the remaining input.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the peer violates the protocol or exceeds a limit in [`abuse`]. Send the output,
+    /// which ends with a GOAWAY frame, and close the socket.
     pub fn poll_event<'i>(
         &mut self,
         now: Instant,
@@ -179,43 +198,52 @@ impl Connection {
         polled.map_err(|error| self.fail(error))
     }
 
-    /// Fields of the stream the last event opened.
+    /// Returns the headers of the stream opened by the last [`Event::Headers`].
     pub fn fields(&self) -> &FieldList {
         &self.fields
     }
 
-    /// Whether more input is taken before the output has gone out.
+    /// Returns whether the connection accepts more input. It does not while too much output is pending, or
+    /// after it has been closed.
     pub fn wants_input(&self) -> bool {
         self.sender.out.len() < abuse::OUTPUT_BYTES_MAX
             && (self.control_replies <= abuse::CONTROL_REPLY_COUNT_MAX || self.sender.out.len() == 0)
             && self.phase != Phase::Dead
     }
 
-    /// Whether the stream is open and our side of it has not ended.
+    /// Returns whether the stream is open and its response has not been finished.
     pub fn is_writable(&mut self, key: StreamKey) -> bool {
         let stream = self.streams.live(key);
         stream.is_some_and(|stream| stream.state != State::HalfClosedLocal && stream.trailers.is_none())
     }
 
-    /// Sends the fields that begin an answer. The stream must be writable, here and in the calls below.
+    /// Sends the response headers. The stream must be [writable](Self::is_writable).
     pub fn send_headers(&mut self, key: StreamKey, fields: &[Field<'_>]) {
-        debug_assert!(self.is_writable(key), "headers for {key:?}");
+        debug_assert!(self.is_writable(key), "cannot send headers: {key:?} is not writable");
         self.sender.headers(key.id, fields, false);
     }
 
-    /// Sends the bytes `fill` appends, or queues what the windows do not allow yet.
+    /// Sends the bytes that `fill` appends, and queues the part that flow control does not allow yet.
+    ///
+    /// # Panics
+    ///
+    /// The stream must be [writable](Self::is_writable). Panics if it has closed.
     pub fn send_data(&mut self, key: StreamKey, fill: impl FnOnce(&mut Vec<u8>)) {
-        debug_assert!(self.is_writable(key), "data for {key:?}");
+        debug_assert!(self.is_writable(key), "cannot send data: {key:?} is not writable");
         self.sender.data(&mut self.streams, key, fill);
     }
 
-    /// Ends an answer; `fields` follow what is queued.
+    /// Ends the response. `fields` are sent as trailers after any queued data, and may be empty.
+    ///
+    /// # Panics
+    ///
+    /// The stream must be [writable](Self::is_writable). Panics if it has closed.
     pub fn finish(&mut self, key: StreamKey, fields: &[Field<'_>]) {
-        debug_assert!(self.is_writable(key), "end of {key:?}");
+        debug_assert!(self.is_writable(key), "cannot finish the response: {key:?} is not writable");
         self.sender.finish(&mut self.streams, key, fields);
     }
 
-    /// Abandons a stream with RST_STREAM, if it is still open.
+    /// Aborts a stream with RST_STREAM and discards its queued data. Does nothing if the stream has closed.
     pub fn reset(&mut self, key: StreamKey, reason: Reason) {
         if self.streams.live(key).is_some() {
             self.sender.discard(&mut self.streams, key);
@@ -223,33 +251,34 @@ impl Connection {
         }
     }
 
-    /// For a stream answered before its request ended: resets it with NO_ERROR even if the end comes in time. So does
-    /// grpc-go with requests it refuses by their fields.
+    /// Makes a stream whose response ended early be reset with NO_ERROR, even if its request ends while it
+    /// lingers. grpc-go does the same for requests that it rejects because of their headers.
     pub fn reset_after_request(&mut self, key: StreamKey) {
         if let Some(stream) = self.streams.live(key) {
             stream.reset_at_end = true;
         }
     }
 
-    /// Bytes of the stream waiting for windows; 0 when it is closed.
+    /// Returns the number of bytes queued on the stream, or 0 if it has closed.
     pub fn queued(&mut self, key: StreamKey) -> usize {
         self.streams.live(key).map_or(0, |stream| stream.queued())
     }
 
-    /// Asks to be named by [`Self::poll_writable`] once the stream has nothing queued and windows and output have
-    /// room.
+    /// Asks [`Self::poll_writable`] to report the stream once its queue is empty and both the windows and the
+    /// output can take more data.
     pub fn want_writable(&mut self, key: StreamKey) {
         if self.is_writable(key) {
             self.sender.want(&mut self.streams, key);
         }
     }
 
-    /// The next stream that wanted to write, in turn, and how many bytes it should send now. Asked once per wish.
+    /// Returns the next writable stream in round-robin order, and the number of bytes that it should send. A
+    /// stream is reported once for each call to [`Self::want_writable`].
     pub fn poll_writable(&mut self) -> Option<(StreamKey, usize)> {
         self.sender.poll_offer(&mut self.streams)
     }
 
-    /// Opens the stream's window for a body part of known length.
+    /// Opens the stream's receive window far enough for the peer to send `bytes` more bytes without waiting.
     pub fn expect_data(&mut self, key: StreamKey, bytes: usize) {
         let Some(stream) = self.streams.live(key) else { return };
         if stream.state != State::Open {
@@ -260,20 +289,25 @@ impl Connection {
         }
     }
 
-    /// Adjusts what the layer above holds for open streams by `grown - shrunk` bytes.
+    /// Changes the memory accounted to the caller for this connection by `added - released` bytes.
     pub fn note_held(&mut self, grown: usize, shrunk: usize) {
         self.held_bytes += grown;
-        debug_assert!(self.held_bytes >= shrunk, "{shrunk} of {} held bytes released", self.held_bytes);
+        debug_assert!(
+            self.held_bytes >= shrunk,
+            "cannot release {shrunk} bytes: only {} bytes are held",
+            self.held_bytes
+        );
         self.held_bytes -= shrunk;
     }
 
-    /// Whether the connection's memory is used up; nothing new should be kept for it.
+    /// Returns whether the connection has reached its memory limit. If so, nothing more should be buffered
+    /// for it.
     pub fn is_full(&self) -> bool {
         let max = if self.config.is_own { abuse::OWN_MEMORY_BYTES_MAX } else { abuse::MEMORY_BYTES_MAX };
         self.memory_bytes() >= max
     }
 
-    /// What the connection holds, by the ledger's accounting.
+    /// Returns the memory accounted to the connection, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.streams.count() * abuse::STREAM_COST_BYTES
             + self.sender.queued_bytes
@@ -282,37 +316,44 @@ impl Connection {
             + self.held_bytes
     }
 
-    /// The same without what streams cost while they are idle: what grows with what the peer sends or does not read.
+    /// Returns [`Self::memory_bytes`] without the fixed cost per stream. This is the part that grows when the
+    /// peer sends partial requests or does not read responses.
     pub fn waiting_bytes(&self) -> usize {
         self.memory_bytes() - self.streams.count() * abuse::STREAM_COST_BYTES
     }
 
-    /// Bytes of a body that would go straight to the output.
+    /// Returns how many bytes the stream can send without queueing.
     pub fn room(&mut self, key: StreamKey) -> usize {
         self.sender.room(&mut self.streams, key)
     }
 
-    /// Notes that a limit turned something away.
+    /// Records that the limit with this name caused a rejection. See [`Self::take_limit`].
     pub fn note_limit(&mut self, limit: &'static str) {
         self.limit = Some(limit);
     }
 
-    /// The limit that turned something away since this was last asked, by its name in [`abuse`].
+    /// Returns the name of the last limit that caused a rejection since the previous call. The names are
+    /// defined in [`abuse`].
     pub fn take_limit(&mut self) -> Option<&'static str> {
         self.limit.take()
     }
 
-    /// Whether both ends are of this process.
+    /// Returns whether this is an internal connection. See [`Config::is_internal`].
     pub fn is_own(&self) -> bool {
         self.config.is_own
     }
 
-    /// What the driver should send next.
+    /// Returns the bytes that are waiting to be written to the socket.
     pub fn output(&self) -> &[u8] {
         self.sender.out.pending()
     }
 
-    /// The socket took the first `bytes` of the output.
+    /// Records that the first `bytes` bytes of the output were written, and refills the output from the
+    /// stream queues.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `bytes` exceeds the length of [`Self::output`].
     pub fn consume_output(&mut self, now: Instant, bytes: usize) {
         self.sender.out.consume(bytes);
         self.unwritten_since = (self.sender.out.len() > 0).then_some(now);
@@ -322,12 +363,15 @@ impl Connection {
         self.sender.pump(&mut self.streams);
     }
 
-    /// Number of streams not closed.
+    /// Returns the number of open and half-closed streams.
     pub fn stream_count(&self) -> usize {
         self.streams.count()
     }
 
-    /// Announces that no new streams are welcome, and names the last one after a round trip, so that none is lost.
+    /// Starts a graceful shutdown.
+    ///
+    /// A first GOAWAY tells the peer to stop opening streams. A second one, sent a round trip later, names
+    /// the last stream that will be served, so no request in flight is lost.
     pub fn shutdown(&mut self, now: Instant) {
         if self.shutdown != Shutdown::No || self.phase == Phase::Dead {
             return;
@@ -338,7 +382,8 @@ impl Connection {
         frame::put(out, kind::PING, 0, 0, &SHUTDOWN_PING);
     }
 
-    /// Ends the connection now; the driver sends the output and closes.
+    /// Closes the connection immediately with a GOAWAY frame. The caller then sends the output and closes the
+    /// socket.
     pub fn close(&mut self, reason: Reason, debug_data: &[u8]) {
         if self.phase != Phase::Dead {
             self.phase = Phase::Dead;
@@ -346,12 +391,13 @@ impl Connection {
         }
     }
 
-    /// Whether a shutdown is complete: nothing is open, nothing new will be, nothing is left to send.
+    /// Returns whether a graceful shutdown has completed: the final GOAWAY is sent, no stream is open, and
+    /// the output is empty.
     pub fn is_drained(&self) -> bool {
         matches!(self.shutdown, Shutdown::Final(_)) && self.streams.count() == 0 && self.sender.out.len() == 0
     }
 
-    /// When [`Self::handle_timeout`] must be called next.
+    /// Returns the time at which [`Self::handle_timeout`] must be called next.
     pub fn next_timeout(&self) -> Option<Instant> {
         let opening = self.phase < Phase::Open;
         let of_peer = [
@@ -374,7 +420,12 @@ impl Connection {
         of_peer.chain(own).flatten().min()
     }
 
-    /// Does what time asks for. Errors when the peer was silent for too long.
+    /// Runs the timers that have expired: lingering streams, graceful shutdown and keep-alive.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the peer took too long to complete the handshake or a header block, to read the
+    /// output, or to reply to a keep-alive PING.
     pub fn handle_timeout(&mut self, now: Instant) -> Result<(), ConnectionError> {
         self.advance(now);
         self.check_deadlines(now).map_err(|error| self.fail(error))
@@ -385,7 +436,8 @@ impl Connection {
         if matches!(self.shutdown, Shutdown::Announced(deadline) if now >= deadline) {
             self.finish_shutdown();
         }
-        // A process that stood still for a minute has not lost itself.
+        // Both ends of an internal connection are in this process. If the process was suspended, the
+        // connection must not time out when it resumes.
         if self.config.is_own { Ok(()) } else { self.check_peer(now) }
     }
 
@@ -414,7 +466,8 @@ impl Connection {
         Ok(())
     }
 
-    /// When the next keep-alive PING, or the end of waiting for its answer, is due. Any input counts as an answer.
+    /// Returns when the next keep-alive PING is due or the outstanding one times out. Any received frame
+    /// counts as a reply.
     fn keepalive_due(&self) -> Instant {
         match self.ping_sent_at {
             Some(sent_at) => sent_at + self.config.keepalive_timeout,
@@ -457,7 +510,7 @@ impl Connection {
         Ok(None)
     }
 
-    /// Takes the client's preface; false while it is incomplete.
+    /// Consumes the client's preface. Returns `false` if it is incomplete.
     fn take_preface(&mut self, input: &mut &[u8]) -> Result<bool, ConnectionError> {
         let common = input.len().min(PREFACE.len());
         if input[..common] != PREFACE[..common] {
@@ -477,7 +530,8 @@ impl Connection {
 }
 
 const STREAM_ID_MAX: u32 = (1 << 31) - 1;
-/// Sent behind the first GOAWAY; its ack proves that the peer has seen it.
+/// Payload of the PING that follows the first GOAWAY. Its acknowledgement proves that the peer has seen the
+/// GOAWAY.
 const SHUTDOWN_PING: [u8; 8] = *b"kontiki\0";
-/// How long the ack may take before the second GOAWAY goes out anyway.
+/// How long to wait for the acknowledgement of [`SHUTDOWN_PING`] before sending the final GOAWAY anyway.
 const SHUTDOWN_PING_TIME_MAX: Duration = Duration::from_secs(5);

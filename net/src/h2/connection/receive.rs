@@ -1,4 +1,5 @@
-//! What each frame of the peer does (RFC 9113 §6). Small checks first: a frame that breaks a rule changes nothing.
+//! The handlers for each type of received frame (RFC 9113 §6). Each handler checks the frame's stream ID and
+//! length before it acts on the contents.
 
 use super::super::abuse;
 use super::super::error::{ConnectionError, Fault, Reason, refuse};
@@ -33,14 +34,16 @@ impl Connection {
         Ok(None)
     }
 
-    /// Resets stream `id` for an error of the peer's; the event that tells, if anyone above knows the stream.
+    /// Resets stream `id` because of an error by the peer. Returns an event if the caller still has a
+    /// response in progress on that stream.
     pub(super) fn on_stream_error(
         &mut self,
         id: u32,
         reason: Reason,
     ) -> Result<Option<Event<'static>>, ConnectionError> {
         self.control_replies += 1;
-        // A client cannot know our stream limit before it has read our SETTINGS.
+        // Refused streams have a separate, higher limit, because a client cannot know the stream limit until
+        // it has read the server's SETTINGS.
         if reason == Reason::RefusedStream {
             self.meter.on_refused()?;
         } else {
@@ -57,7 +60,7 @@ impl Connection {
         Ok(known.then_some(Event::Reset { stream }))
     }
 
-    // ---- bodies ----
+    // ---- Request bodies ----
 
     fn on_data<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, Fault> {
         if self.is_idle(frame.stream) {
@@ -84,7 +87,7 @@ impl Connection {
         self.on_body(key, flow_len, payload, end_stream)
     }
 
-    /// Part of the body of an open stream; `flow_len` is what it costs in windows.
+    /// Handles part of a request body. `flow_len` is the frame's length for flow control, including padding.
     fn on_body<'i>(
         &mut self,
         key: StreamKey,
@@ -115,7 +118,8 @@ impl Connection {
         Ok((!unheard).then_some(Event::Data { stream: key, payload, end_stream }))
     }
 
-    /// A frame for a stream that is not open any more: an error, unless we reset it and the peer cannot know yet.
+    /// Handles a DATA frame for a closed stream. This is a stream error, unless the server reset or ignored
+    /// the stream and the peer may not know that yet.
     fn on_closed_stream(&mut self, id: u32) -> Result<(), Fault> {
         if self.streams.was_reset(id) || self.is_beyond_shutdown(id) {
             return Ok(());
@@ -123,7 +127,7 @@ impl Connection {
         Err(Fault::Stream(id, Reason::StreamClosed))
     }
 
-    // ---- fields ----
+    // ---- Headers and trailers ----
 
     fn on_headers<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, Fault> {
         if frame.stream.is_multiple_of(2) {
@@ -178,7 +182,8 @@ impl Connection {
         self.on_fields(stream, end_stream)
     }
 
-    /// Decodes a complete block; even one nobody wants, or the table would differ from the peer's.
+    /// Decodes a complete header block into `self.fields`. Blocks of rejected streams must be decoded too, to
+    /// keep the HPACK table synchronized with the peer's.
     fn decode(&mut self, block: &[u8]) -> Result<(), Fault> {
         match self.decoder.decode(block, &mut self.fields) {
             Ok(()) => Ok(()),
@@ -193,7 +198,8 @@ impl Connection {
         let Some(key) = self.streams.find(id) else {
             return match self.streams.was_reset(id) {
                 true => Ok(None),
-                // Ids only rise: a lower one that is not open was skipped, or is long gone (§5.1.1).
+                // Stream IDs must increase. A lower ID that is not open was skipped or closed earlier
+                // (§5.1.1).
                 false if id < self.streams.last_id => refuse(Reason::ProtocolError, "stream id not rising"),
                 false => refuse(Reason::StreamClosed, "HEADERS on a closed stream"),
             };
@@ -235,7 +241,7 @@ impl Connection {
         Ok(Some(Event::Headers { stream, end_stream }))
     }
 
-    // ---- control ----
+    // ---- Control frames ----
 
     fn on_reset<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, Fault> {
         if frame.payload.len() != 4 {
@@ -245,7 +251,8 @@ impl Connection {
             return refuse(Reason::ProtocolError, "RST_STREAM on an idle stream");
         }
         let Some(stream) = self.streams.find(frame.stream) else {
-            // It may have crossed one of ours, of which there may have been many.
+            // This reset may have crossed one from the server. That can happen for many streams at once, so
+            // it counts only as an idle frame.
             self.settle_meter();
             self.meter.on_idle_frame()?;
             return Ok(None);
@@ -310,7 +317,7 @@ impl Connection {
         if new.header_table_size != old.header_table_size {
             self.sender.encoder.set_table_size(new.header_table_size);
         }
-        // The ack first: what follows it obeys the new values.
+        // Write the acknowledgement first, because the frames after it use the new settings.
         frame::put(&mut self.sender.out.buf, kind::SETTINGS, flag::ACK, 0, &[]);
         self.control_replies += 1;
         let delta = i64::from(new.initial_window_size) - i64::from(old.initial_window_size);
@@ -320,7 +327,7 @@ impl Connection {
         Ok(())
     }
 
-    /// The initial window changed: so does every open one (§6.9.2).
+    /// Adjusts the send window of every stream after a change of SETTINGS_INITIAL_WINDOW_SIZE (§6.9.2).
     fn widen_all(&mut self, delta: i64) -> Result<(), Fault> {
         let mut opened = Vec::new();
         for (key, stream) in self.streams.iter_mut() {
@@ -354,7 +361,8 @@ impl Connection {
         self.control_replies += 1;
         let answered = std::mem::take(&mut self.sender.answered);
         if self.config.is_web {
-            // Go's web server, which serves etcd's TLS ports, counts none.
+            // grpc-go's PING policy does not apply to these connections. The idle-frame limit bounds their
+            // PINGs instead.
             self.settle_meter();
             self.meter.on_idle_frame()?;
             return Ok(());
@@ -363,7 +371,8 @@ impl Connection {
         Ok(())
     }
 
-    /// The client opens no more streams; what is open goes on.
+    /// Validates a GOAWAY frame. No action is needed: the client opens no more streams, and open streams
+    /// continue.
     fn on_goaway(&mut self, frame: Frame<'_>) -> Result<(), Fault> {
         if frame.stream != 0 {
             return refuse(Reason::ProtocolError, "GOAWAY on a stream");
@@ -392,7 +401,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether stream `id` was never opened; 0 and even ones are the peer's to leave alone.
+    /// Returns whether the client has not opened stream `id`. This is always true for 0 and other even IDs,
+    /// which a client cannot open.
     fn is_idle(&self, id: u32) -> bool {
         id.is_multiple_of(2) || (id > self.streams.last_id && !self.is_beyond_shutdown(id))
     }
@@ -401,12 +411,12 @@ impl Connection {
         matches!(self.shutdown, Shutdown::Final(last) if id > last)
     }
 
-    /// Tells the meter of answers completed, and frames sent, since it was last told.
+    /// Adds the responses and frames sent since the last call to the abuse counters.
     fn settle_meter(&mut self) {
         self.meter.on_finished(std::mem::take(&mut self.sender.finished));
         self.meter.on_work(std::mem::take(&mut self.sender.frames));
     }
 }
 
-/// Bytes of a priority, in a frame of its own or in HEADERS.
+/// Length in bytes of the priority fields in a PRIORITY or HEADERS frame.
 const PRIORITY_LEN: usize = 5;

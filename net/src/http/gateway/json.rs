@@ -1,5 +1,5 @@
-//! JSON texts and messages, by protobuf's own mapping: bytes are base64, 64-bit numbers are texts, and what holds its
-//! default is left out.
+//! Converts between JSON and protobuf messages using the standard proto3 JSON mapping. Bytes are base64,
+//! 64-bit integers are strings, and fields with default values are omitted.
 
 use std::sync::OnceLock;
 
@@ -12,54 +12,77 @@ use serde_json::Value;
 use super::paths::PATHS;
 use crate::pb::DESCRIPTORS;
 
-/// A method, and how its messages look. Cheap to clone.
+/// A gRPC method together with the descriptors of its messages. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Method {
-    /// Of gRPC.
+    /// The gRPC path, such as `/etcdserverpb.KV/Range`.
     pub path: &'static str,
     descriptor: MethodDescriptor,
 }
 
+/// An error from converting a request body to protobuf.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JsonError {
+    /// The body is not valid JSON.
+    #[error("{0}")]
+    Syntax(String),
+    /// The JSON does not match the method's request type.
+    #[error("proto: {0}")]
+    Schema(String),
+}
+
 fn pool() -> &'static DescriptorPool {
     static POOL: OnceLock<DescriptorPool> = OnceLock::new();
-    POOL.get_or_init(|| DescriptorPool::decode(DESCRIPTORS).expect("the build wrote it"))
+    POOL.get_or_init(|| DescriptorPool::decode(DESCRIPTORS).expect("build.rs writes a valid descriptor set"))
 }
 
 impl Method {
-    /// The method at a path below the gateway's root.
+    /// Looks up the method for a path without the gateway's prefix, such as `kv/range`.
     pub fn find(path: &str) -> Option<Method> {
         let (_, path) = PATHS.iter().find(|(own, _)| *own == path)?;
-        let (service, method) = path[1..].split_once('/').expect("every path has two parts");
-        let service = pool().get_service_by_name(service).expect("every service of the table is one");
+        let (service, method) = path[1..].split_once('/').expect("a gRPC path has a service and a method");
+        let service = pool().get_service_by_name(service).expect("every service in PATHS exists");
         let descriptor = service.methods().find(|found| found.name() == method);
-        Some(Method { path, descriptor: descriptor.expect("every method of the table is one") })
+        Some(Method { path, descriptor: descriptor.expect("every method in PATHS exists") })
     }
 
-    /// Whether there may be many answers.
+    /// Returns whether the method responds with a stream of messages.
     pub fn answers_by_lines(&self) -> bool {
         self.descriptor.is_server_streaming()
     }
 
-    /// Reads a request: one JSON text, or as many as there are if the method takes many. No text is the default message.
-    pub fn messages_of(&self, text: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+    /// Converts a request body to encoded protobuf messages.
+    ///
+    /// A client-streaming method accepts a sequence of JSON values; other methods read only the first. An
+    /// empty body yields one default message. Unknown fields are ignored.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`JsonError`] if the body is not valid JSON or does not match the request type.
+    pub fn messages_of(&self, text: &[u8]) -> Result<Vec<Vec<u8>>, JsonError> {
         let count_max = if self.descriptor.is_client_streaming() { usize::MAX } else { 1 };
         let texts = serde_json::Deserializer::from_slice(text).into_iter::<Value>();
-        let messages =
-            texts.take(count_max).map(|value| self.message_of(value.map_err(|why| why.to_string())?));
-        let mut messages = messages.collect::<Result<Vec<_>, String>>()?;
+        let messages = texts
+            .take(count_max)
+            .map(|value| self.message_of(value.map_err(|error| JsonError::Syntax(error.to_string()))?));
+        let mut messages = messages.collect::<Result<Vec<_>, JsonError>>()?;
         if messages.is_empty() {
             messages.push(Vec::new());
         }
         Ok(messages)
     }
 
-    fn message_of(&self, value: Value) -> Result<Vec<u8>, String> {
+    fn message_of(&self, value: Value) -> Result<Vec<u8>, JsonError> {
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         let read = DynamicMessage::deserialize_with_options(self.descriptor.input(), value, &options);
-        Ok(read.map_err(|why| format!("proto: {why}"))?.encode_to_vec())
+        Ok(read.map_err(|error| JsonError::Schema(error.to_string()))?.encode_to_vec())
     }
 
-    /// An answer as text.
+    /// Converts an encoded response message to JSON.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `message` is not a valid encoding of the method's response type.
     pub fn text_of(&self, message: &[u8]) -> String {
         text_of(self.descriptor.output(), message)
     }
@@ -67,10 +90,10 @@ impl Method {
 
 fn text_of(descriptor: MessageDescriptor, message: &[u8]) -> String {
     let options = SerializeOptions::new().use_proto_field_name(true);
-    let message = DynamicMessage::decode(descriptor, message).expect("our own answers are well-formed");
+    let message = DynamicMessage::decode(descriptor, message).expect("the server's responses are valid");
     let mut text = Vec::new();
     message
         .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
-        .expect("a vector takes everything");
-    String::from_utf8(text).expect("JSON is text")
+        .expect("writing to a Vec cannot fail");
+    String::from_utf8(text).expect("JSON is valid UTF-8")
 }

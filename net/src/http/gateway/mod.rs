@@ -1,13 +1,14 @@
-//! JSON over HTTP, as etcd's gateway speaks it: each `POST` below `/v3/` becomes a gRPC call of this very server.
+//! The JSON gateway, compatible with etcd's grpc-gateway. Each `POST` under `/v3/` is translated into a gRPC
+//! call to the local server.
 //!
-//! Requests are read as a whole, so a stream's client says all it wants to say at once; answers to it are one JSON text a
-//! line, for as long as the call goes on.
+//! The request body is read in full before the call starts, so the client of a streaming method must send all
+//! of its messages at once. A streamed response has one JSON object per line and lasts as long as the call
+//! does.
+//!
+//! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf.
 
-// Which path is which method.
-mod paths;
-
-// JSON texts and messages.
 mod json;
+mod paths;
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -22,45 +23,52 @@ use crate::grpc::client_call::Asking;
 use crate::grpc::{Code, Status};
 use json::Method;
 
-/// What is served below here.
+/// The path prefix of the gateway.
 const ROOT: &str = "/v3/";
 
-/// etcd serves it there, too.
+/// An older path prefix that etcd still serves.
 const OLD_ROOT: &str = "/v3beta/";
 
-/// The path below the gateway's root, if it is one of its own.
+/// Returns `path` without the gateway's prefix, or `None` if it is not a gateway path.
 pub fn path_of(path: &str) -> Option<&str> {
     path.strip_prefix(ROOT).or_else(|| path.strip_prefix(OLD_ROOT))
 }
 
-/// What the gateway needs of the process that it runs in. Cheap to clone.
+/// The services that the gateway needs from the server process. Cloning must be cheap.
 pub trait Host: Clone + 'static {
-    /// A connection to the server's own gRPC.
+    /// A connection to the local gRPC server.
     type Connection: AsyncRead + AsyncWrite + Unpin + 'static;
 
-    /// Opens one.
+    /// Opens a connection to the local gRPC server.
+    ///
+    /// # Errors
+    ///
+    /// Returns an I/O error if the connection cannot be created. The request then fails with `Unavailable`.
     fn connect(&self) -> std::io::Result<Self::Connection>;
 
-    /// Does something long where nobody else waits for it.
+    /// Runs CPU-intensive `work` on a background thread, so that it does not block the event loop.
     fn in_background<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T>;
 }
 
-/// Requests and answers of more bytes are converted in the background: that takes milliseconds for each megabyte.
+/// Size in bytes above which a request or response is converted on a background thread. Conversion takes
+/// milliseconds per megabyte.
 const SHORT_LEN_MAX: usize = 64 << 10;
 
-/// What is answered.
+/// The response to a gateway request.
 pub enum Answer<H: Host> {
-    /// All at once.
+    /// A response whose body is available in full.
     Whole(Response),
-    /// This head, and then line by line.
+    /// The status and headers of a streamed response, and the source of its body.
     Lines(Response, Box<Lines<H>>),
 }
 
-/// Answers a request for `path`, which [`path_of`] gave, by a call on a connection to the server's gRPC. `header` gives
-/// the value of one, and `body` all of it.
+/// Handles a gateway request by calling the corresponding gRPC method.
+///
+/// `path` is the result of [`path_of`]. `header` looks up a request header by its lowercase name, and `body`
+/// resolves to the complete request body. Failures are returned as HTTP error responses.
 pub async fn answer<'a, H: Host>(
     method: &str,
     path: &str,
@@ -79,7 +87,8 @@ pub async fn answer<'a, H: Host>(
         Err(status) => return Answer::Whole(refusal(&status)),
     };
     if asked.answers_by_lines() {
-        // Whether the call is refused shows in the head, as in etcd: so that waits for the first message.
+        // Wait for the first message, so that a call that fails immediately gets an HTTP error status, as in
+        // etcd.
         let first = match poll_fn(|context| call.poll_message(context)).await {
             Some(Err(status)) => return Answer::Whole(broken_off(&status)),
             first => first.and_then(Result::ok),
@@ -110,8 +119,9 @@ async fn begin<'a, H: Host>(
         }
         false => method.messages_of(&text),
     };
-    let messages = messages.map_err(|why| Status::new(Code::InvalidArgument, why))?;
-    // Certificates say nothing about who asks by way of a gateway.
+    let messages = messages.map_err(|why| Status::new(Code::InvalidArgument, why.to_string()))?;
+    // This header marks the call as coming from the gateway, so that no client certificate is used to
+    // identify the user.
     let mut fields: Vec<(&'static str, &[u8])> = vec![("grpcgateway-accept", b"*/*")];
     let passed_on = [
         ("authorization", "authorization"),
@@ -124,21 +134,21 @@ async fn begin<'a, H: Host>(
     Ok(Asking::begin(connection, method.path, &fields, &messages))
 }
 
-/// Reads a body that comes piece by piece.
+/// Reads a request body in full. Fails if it exceeds `len_max` bytes or the connection breaks.
 pub(super) async fn read<B: Body<Data = Bytes> + Unpin>(
     mut body: B,
     len_max: usize,
 ) -> Result<Vec<u8>, Status> {
     let mut text = Vec::new();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
-        let frame = frame.map_err(|_| Status::new(Code::Canceled, "the request broke off"))?;
+        let frame = frame.map_err(|_| Status::new(Code::Canceled, "failed to read the request body"))?;
         text.extend_from_slice(frame.data_ref().map_or(&[], |data| &data[..]));
         text = checked(text, len_max)?;
     }
     Ok(text)
 }
 
-/// A body, or part of it, unless it is too long.
+/// Returns `text` unchanged, or etcd's "request is too large" error if it exceeds `len_max` bytes.
 pub(super) fn checked(text: Vec<u8>, len_max: usize) -> Result<Vec<u8>, Status> {
     match text.len() <= len_max {
         true => Ok(text),
@@ -146,19 +156,20 @@ pub(super) fn checked(text: Vec<u8>, len_max: usize) -> Result<Vec<u8>, Status> 
     }
 }
 
-/// A call that is answered line by line.
+/// The body of a streamed response, with one line of JSON for each message of a server-streaming call.
 pub struct Lines<H: Host> {
     call: Asking<H::Connection>,
     method: Method,
-    /// The first message, until it is told.
+    /// The first message, which was received before the headers were sent and has not been returned yet.
     first: Option<Vec<u8>>,
     host: H,
-    /// The next line, while it is written in the background.
+    /// The background conversion of the next line, if one is in progress.
     writing: Option<Pin<Box<dyn Future<Output = String>>>>,
 }
 
 impl<H: Host> Lines<H> {
-    /// The next line; none if the call has ended.
+    /// Polls for the next line, including its newline. If the call fails, the last line describes the error.
+    /// Returns `None` after the call has ended.
     pub fn poll_line(&mut self, context: &mut Context<'_>) -> Poll<Option<String>> {
         loop {
             if let Some(writing) = &mut self.writing {
@@ -185,12 +196,12 @@ impl<H: Host> Lines<H> {
     }
 }
 
-/// How a stream ends that does not end well.
+/// Formats the last line of a stream that failed.
 fn error_line(status: &Status) -> String {
     format!("{{\"error\":{}}}\n", text_of(status))
 }
 
-/// The same where nothing was told before.
+/// Builds the response for a streaming call that failed before its first message.
 fn broken_off(status: &Status) -> Response {
     Response::new(http_status_of(status.code), error_line(status)).with("content-type", "application/json")
 }
@@ -217,7 +228,7 @@ fn refusal(status: &Status) -> Response {
     }
 }
 
-/// As in grpc-gateway's `HTTPStatusFromCode`.
+/// Maps a gRPC code to an HTTP status, like grpc-gateway's `HTTPStatusFromCode`.
 fn http_status_of(code: Code) -> u16 {
     match code {
         Code::Ok => 200,

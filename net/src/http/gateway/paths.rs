@@ -1,6 +1,6 @@
-//! Which path is which method: the `google.api.http` options of etcd's `.proto` files.
+//! The routes of the JSON gateway, taken from the `google.api.http` options in etcd's `.proto` files.
 
-/// Below `/v3/`, and the method of gRPC.
+/// Pairs of a URL path relative to `/v3/` and the gRPC method that it calls.
 pub const PATHS: &[(&str, &str)] = &[
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),

@@ -1,4 +1,5 @@
-//! JSON and messages, both ways. What a running server answers is compared with etcd's elsewhere.
+//! Tests of the gateway's routes and JSON conversion. The `tests` crate compares the responses of a running
+//! server with etcd's.
 
 use prost::Message;
 
@@ -21,7 +22,7 @@ fn every_path_names_a_method() {
 }
 
 #[test]
-fn names_and_numbers_may_be_written_in_every_way_that_protobuf_knows() {
+fn requests_accept_all_proto3_json_spellings() {
     let range = Method::find("kv/range").unwrap();
     let expected = pb::RangeRequest {
         key: b"foo"[..].into(),
@@ -37,7 +38,7 @@ fn names_and_numbers_may_be_written_in_every_way_that_protobuf_knows() {
         assert_eq!(range.messages_of(text.as_bytes()), Ok(vec![expected.encode_to_vec()]), "{text}");
     }
     assert_eq!(range.messages_of(b""), Ok(vec![vec![]]));
-    assert!(range.messages_of(br#"{"key":"!!"}"#).unwrap_err().starts_with("proto: "));
+    assert!(range.messages_of(br#"{"key":"!!"}"#).unwrap_err().to_string().starts_with("proto: "));
     assert!(range.messages_of(b"x").is_err());
     let watch = Method::find("watch").unwrap();
     assert_eq!(
@@ -47,7 +48,7 @@ fn names_and_numbers_may_be_written_in_every_way_that_protobuf_knows() {
 }
 
 #[test]
-fn answers_say_what_is_not_the_default() {
+fn responses_omit_default_values() {
     let kv = KeyValue { key: b"foo"[..].into(), create_revision: 2, version: 1, ..Default::default() };
     let answer = pb::RangeResponse { kvs: vec![kv], count: 1, ..Default::default() };
     let text = Method::find("kv/range").unwrap().text_of(&answer.encode_to_vec());

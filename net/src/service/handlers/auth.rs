@@ -1,4 +1,9 @@
-//! The Auth service. Hashing a password takes a tenth of a second, so the driver does it elsewhere: [`Front::poll_password`].
+//! Handlers of the Auth service.
+//!
+//! Most Auth requests are proposed like writes. Requests that contain a password first need bcrypt, which
+//! takes about 100 ms and must not block the event loop. The dispatcher queues a [`PasswordJob`] for them.
+//! The event loop takes it with [`Dispatcher::poll_password`], runs it on another thread, and returns the
+//! result to [`Dispatcher::on_password`].
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,24 +24,26 @@ use crate::slab::Key;
 
 const VERIFY_ONLY: &str = "auth: token signing attempted with verify-only key";
 
-/// Longest password that bcrypt takes all of; Go's refuses longer ones.
+/// Maximum password length in bytes. bcrypt ignores any further bytes, and Go's implementation rejects longer
+/// passwords.
 const PASSWORD_LEN_MAX: usize = 72;
 
-/// Passwords that may wait to be worked on: minutes, on one processor. Whoever comes then is told to come later.
+/// Maximum number of queued and running password jobs, which amounts to minutes of work for one CPU. Further
+/// requests fail with [`ApiError::TooManyRequests`].
 const PASSWORDS_WAITING_MAX: usize = 4096;
 
-/// A password to be hashed, or compared with a hash.
+/// A password that must be hashed or verified outside the event loop.
 #[derive(Debug)]
 pub struct PasswordWork {
     id: Key,
     password: String,
-    /// What it must fit.
+    /// The hash to verify the password against, or `None` if the password is to be hashed.
     hash: Option<Vec<u8>>,
-    /// What signs the token then, if one is to be signed.
+    /// The JWT to sign if the password is correct. `None` if simple tokens are used.
     token: Option<Unsigned>,
 }
 
-/// A token to be.
+/// The claims of a JWT that has not been signed yet, and the key to sign it with.
 #[derive(Debug)]
 struct Unsigned {
     jwt: Arc<Jwt>,
@@ -45,7 +52,7 @@ struct Unsigned {
     unix_seconds: u64,
 }
 
-/// What came of it.
+/// The result of a [`PasswordJob`], to be passed to [`Dispatcher::on_password`].
 #[derive(Debug)]
 pub struct PasswordDone {
     id: Key,
@@ -54,21 +61,29 @@ pub struct PasswordDone {
 
 #[derive(Debug)]
 enum Outcome {
-    /// It has this hash; or it fits, and these letters may become a token.
+    /// The hash of a new password or, if a password was verified, the random letters for a simple token.
     Text(Vec<u8>),
-    /// It fits, and this is the token, if there is a key to sign one.
+    /// The password is correct. Holds the signed JWT, or `None` if only a verification key is configured.
     Signed(Option<String>),
-    /// It does not fit.
+    /// The password does not match the hash.
     Wrong,
 }
 
 impl PasswordWork {
-    /// Does it, with some random bytes. `cost` is `--bcrypt-cost`.
+    /// Hashes or verifies the password. This blocks for as long as bcrypt takes.
+    ///
+    /// `cost` is `--bcrypt-cost`. `random` must be unpredictable: it becomes the salt of a new hash or the
+    /// random part of a simple token.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a password is to be hashed and `cost` is outside bcrypt's range of 4 to 31.
     pub fn run(self, cost: u32, random: [u8; 16]) -> PasswordDone {
         let PasswordWork { id, password, hash, token } = self;
         let outcome = match hash {
             None => {
-                let hash = bcrypt::hash_with_salt(password, cost, random).expect("the cost is one there is");
+                let hash = bcrypt::hash_with_salt(password, cost, random)
+                    .expect("the bcrypt cost is between 4 and 31");
                 Outcome::Text(hash.format_for_version(bcrypt::Version::TwoA).into_bytes())
             }
             Some(hash) => {
@@ -78,7 +93,9 @@ impl PasswordWork {
                     (true, None) => Outcome::Text(random.map(letter).to_vec()),
                     (true, Some(Unsigned { jwt, user, revision, unix_seconds })) => {
                         let token = jwt.sign(&user, revision, unix_seconds);
-                        Outcome::Signed(token.map(|token| token.expect("the key signed one before")))
+                        Outcome::Signed(
+                            token.map(|token| token.expect("the signing key has signed a token before")),
+                        )
                     }
                 }
             }
@@ -92,7 +109,7 @@ fn letter(random: u8) -> u8 {
 }
 
 impl Front {
-    /// Serves a request of the service.
+    /// Handles a request of the Auth service.
     pub(in crate::service) fn serve_auth(
         &mut self,
         now: Instant,
@@ -111,7 +128,7 @@ impl Front {
                 let text = "bcrypt: password length exceeds 72 bytes";
                 Served::Refused(Refusal { code: Code::Unknown, message: text.into() })
             }
-            // The password must be the newest there is.
+            // Wait for a read index, so that the password is checked against the latest hash.
             Some(_) if method == Method::Authenticate => {
                 match self.confirm(now, place, method, message, replica) {
                     ReadStart::Ready => self.authenticate(now, place, message, replica),
@@ -119,7 +136,8 @@ impl Front {
                 }
             }
             Some(password) => {
-                // Hashing costs so much that nobody may have it done who would be refused afterwards.
+                // Hashing is expensive, so reject unauthorized callers now instead of when the request is
+                // applied.
                 if let Err(error) = replica.auth().check_admin(self.by()) {
                     return error.into();
                 }
@@ -134,7 +152,8 @@ impl Front {
         }
     }
 
-    /// Has a password compared, once all changes of it are known.
+    /// Queues the verification of the password in an `Authenticate` request whose read index has been
+    /// reached.
     pub(in crate::service) fn authenticate(
         &mut self,
         now: Instant,
@@ -142,12 +161,13 @@ impl Front {
         message: &[u8],
         replica: &Replica,
     ) -> Served {
-        let asked = auth::decode(Method::Authenticate, message).expect("it was decoded before");
+        let asked = auth::decode(Method::Authenticate, message)
+            .expect("the request was decoded successfully when it arrived");
         let hash = match replica.auth().password_of(&asked.name) {
             Ok(hash) => hash.to_vec(),
             Err(error) => return error.into(),
         };
-        let password = asked.password.clone().expect("it was there before");
+        let password = asked.password.clone().expect("an Authenticate request always has a password");
         let token = self.signed.as_ref().map(|signed| Unsigned {
             jwt: Arc::clone(signed.jwt()),
             user: asked.name.clone(),
@@ -173,7 +193,8 @@ impl Front {
         Served::Later
     }
 
-    /// Whether somebody still waits for it. If not, it need not come back.
+    /// Returns whether the call that queued `job` is still open. If it is not, the job is forgotten, and the
+    /// caller should drop it without running it.
     pub fn wants_password(&mut self, work: &PasswordWork) -> bool {
         let Some(Waiting::Password(place, _)) = self.waiting.entry(work.id) else { return false };
         let place = *place;
@@ -185,12 +206,17 @@ impl Front {
         is_wanted
     }
 
-    /// The next password that is to be worked on; it comes back to [`Front::on_password`].
+    /// Returns the next password job to run. Pass its result to [`Dispatcher::on_password`].
     pub fn poll_password(&mut self) -> Option<PasswordWork> {
         self.passwords.pop_front()
     }
 
-    /// A password was worked on.
+    /// Continues the call that was waiting for a password job: responds with a JWT or an error, or proposes
+    /// the request.
+    ///
+    /// # Errors
+    ///
+    /// Propagates a [`Fatal`] error from sending the response.
     pub fn on_password(
         &mut self,
         now: Instant,
@@ -220,7 +246,8 @@ impl Front {
         })
     }
 
-    /// A call whose token this member does not know yet: a linearizable read tells.
+    /// Holds a request whose token this member does not know yet, and dispatches it again after a read index.
+    /// If the member is already up to date, the token is invalid.
     pub(in crate::service) fn wait_for_token(
         &mut self,
         now: Instant,

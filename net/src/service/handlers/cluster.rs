@@ -1,4 +1,5 @@
-//! Changes of members and of the leader: the replica does them, and answers later.
+//! Handlers of membership changes and `MoveLeader`. The replica carries out the request and reports the
+//! result with an event.
 
 use std::time::Instant;
 
@@ -15,7 +16,7 @@ use crate::service::dispatch::Served;
 use crate::service::{Front, Place, Waiting};
 
 impl Front {
-    /// `MemberAdd`.
+    /// Handles `MemberAdd`.
     pub(in crate::service) fn add_member(
         &mut self,
         now: Instant,
@@ -32,7 +33,7 @@ impl Front {
         }
     }
 
-    /// Any other change, whose answer is the list of members.
+    /// Handles `MemberRemove`, `MemberUpdate` and `MemberPromote`, which all respond with the member list.
     pub(in crate::service) fn change_member(
         &mut self,
         now: Instant,
@@ -63,7 +64,7 @@ impl Front {
         }
     }
 
-    /// `MoveLeader`.
+    /// Handles `MoveLeader`. The response is sent when the transfer has completed or failed.
     pub(in crate::service) fn move_leader(
         &mut self,
         now: Instant,
@@ -86,13 +87,13 @@ impl Front {
     }
 }
 
-/// What `MemberAdd` is answered once the change was applied or refused.
+/// Builds the response of `MemberAdd` after the change has been applied or rejected.
 pub(in crate::service) fn answer_add(origin: Origin, added: &Member, answer: Answer) -> Served {
     match answer {
         Ok(Response::Members { members, .. }) => {
             Served::Message(cluster::member_add(origin, added, &members))
         }
-        Ok(answer) => unreachable!("{answer:?} to a change of members"),
+        Ok(answer) => unreachable!("unexpected response to a membership change: {answer:?}"),
         Err(error) => error.into(),
     }
 }

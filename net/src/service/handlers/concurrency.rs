@@ -1,4 +1,7 @@
-//! Calls of the Lock and Election services: the driver has them served by [`recipes::serve`], as a client of this server.
+//! Hands Lock and Election calls to the event loop, and sends their responses.
+//!
+//! The dispatcher does not serve these calls itself. The event loop runs
+//! [`concurrency::serve`](crate::concurrency::serve) for each one, which acts as a client of this server.
 
 use bytes::Bytes;
 
@@ -10,21 +13,22 @@ use crate::service::dispatch::Served;
 use crate::service::streams::{self, Streamed};
 use crate::service::{Front, Place};
 
-/// A call to be served.
+/// A Lock or Election call that the event loop must run with [`serve`](crate::concurrency::serve).
 #[derive(Debug)]
 pub struct Recipe {
     place: Place,
-    /// Which.
+    /// The method that was called.
     pub method: Method,
-    /// What is asked.
+    /// The encoded request.
     pub message: Bytes,
-    /// Says who asks, on a connection of the process's own.
+    /// A pseudo-token that identifies the caller. It is valid only on internal connections.
     pub token: Option<String>,
-    /// The client gave it up.
+    /// Signals that the client has cancelled the call or disconnected.
     pub gone: Gone,
 }
 
 impl Front {
+    /// Queues a Lock or Election call for the event loop.
     pub(in crate::service) fn begin_recipe(
         &mut self,
         place: Place,
@@ -33,7 +37,8 @@ impl Front {
     ) -> Served {
         let presence = Presence::default();
         let message = Bytes::copy_from_slice(message);
-        // It is kept for as long as the call waits, and counts.
+        // The message stays in memory for as long as the call waits, so it counts against the connection's
+        // limit.
         self.held.insert(place.key(), message.clone());
         self.recipes.push_back(Recipe {
             place,
@@ -46,12 +51,12 @@ impl Front {
         Served::Later
     }
 
-    /// The next call to be served.
+    /// Returns the next Lock or Election call to run.
     pub fn poll_recipe(&mut self) -> Option<Recipe> {
         self.recipes.pop_front()
     }
 
-    /// It has an answer, one of many perhaps.
+    /// Sends an encoded response message for a Lock or Election call. `Observe` sends any number of them.
     pub fn tell_recipe(&mut self, recipe: &Recipe, message: &[u8]) {
         let mut is_live = false;
         self.answer_elsewhere(recipe.place, |server| {
@@ -59,12 +64,12 @@ impl Front {
             is_live = server.is_live(recipe.place.call);
         });
         if !is_live {
-            // Its client does not read, or is gone.
+            // The client has gone away or does not read its responses. Dropping the guard cancels the call.
             self.present.remove(&recipe.place.key());
         }
     }
 
-    /// It is over.
+    /// Ends a Lock or Election call with the status that corresponds to `outcome`.
     pub fn end_recipe(&mut self, recipe: &Recipe, outcome: Result<(), Status>) {
         let status = outcome.map_or_else(|status| status, |()| Status::OK);
         self.present.remove(&recipe.place.key());

@@ -1,7 +1,7 @@
-//! The streaming call `grpc.health.v1.Health/Watch`.
+//! Handler of the streaming call `grpc.health.v1.Health/Watch`.
 //!
-//! It says how things are, stays open, and says so again when that changes. As long as this process takes calls it
-//! serves, so each call hears once, and ends when the process does.
+//! The protocol sends the current status and then every change of it. The server counts as serving for as
+//! long as it accepts calls, so each call receives one message and then stays open until shutdown.
 
 use crate::api::Refusal;
 use crate::grpc;
@@ -9,7 +9,7 @@ use crate::service::{ConnId, Front, Place};
 use engine::error::ApiError;
 
 impl Front {
-    /// Sends the first message of a call, which stays open.
+    /// Sends the initial status and keeps the call open.
     pub(in crate::service) fn open_health_watch(
         &mut self,
         place: Place,
@@ -20,17 +20,17 @@ impl Front {
         self.health_watches.insert(place.key());
     }
 
-    /// The call is over.
+    /// Forgets a call that has ended.
     pub(in crate::service) fn forget_health_watch(&mut self, place: Place) {
         self.health_watches.remove(&place.key());
     }
 
-    /// All calls of a connection are over.
+    /// Forgets the calls of a closed connection.
     pub(in crate::service) fn forget_health_watches_of(&mut self, conn: ConnId) {
         self.health_watches.retain(|(number, _)| *number != conn.0.to_u64());
     }
 
-    /// Ends all calls, because the server does.
+    /// Ends all calls because the server is shutting down.
     pub(in crate::service) fn stop_health_watches(&mut self) {
         for key in std::mem::take(&mut self.health_watches) {
             let place = Place::of_key(key);

@@ -1,4 +1,6 @@
-//! Requests over HTTP/2 that are no gRPC: health, metrics, JSON. The driver answers them.
+//! Plain HTTP requests that arrive on an HTTP/2 connection: health probes, metrics and the JSON gateway.
+//!
+//! The dispatcher only passes these requests to the event loop and writes the responses that it is given.
 
 use crate::grpc;
 use crate::hpack::encode::Field;
@@ -6,13 +8,15 @@ use crate::http::endpoints::Response;
 use crate::service::{ConnId, Front};
 
 impl Front {
-    /// The next request of the connection that is no gRPC. Each wants [`Front::answer_page`], or [`Front::begin_page`] and
-    /// [`Front::end_page`].
+    /// Returns the connection's next plain HTTP request.
+    ///
+    /// The caller must respond to each request, either with [`Dispatcher::send_http_response`], or with
+    /// [`Dispatcher::begin_http_response`] followed by [`Dispatcher::end_http_response`].
     pub fn poll_page(&mut self, conn: ConnId) -> Option<grpc::Page> {
         self.conns.entry(conn.0)?.server.poll_page()
     }
 
-    /// Answers such a request. `date` is the value of that header.
+    /// Sends a complete response to an HTTP request. `date` is the value of the `date` header.
     pub fn answer_page(&mut self, conn: ConnId, page: &grpc::Page, response: &Response, date: &str) {
         let length = response.body.len().to_string();
         self.begin_page(
@@ -27,7 +31,8 @@ impl Front {
         self.end_page(conn, page.call);
     }
 
-    /// Begins an answer of unknown length, with the head of `response` and `more` fields.
+    /// Starts a response by sending the status and headers of `response`, followed by `extra_headers`. The
+    /// body of `response` is not sent.
     pub fn begin_page(&mut self, conn: ConnId, page: grpc::CallId, response: &Response, more: &[Field<'_>]) {
         let Some(connection) = self.conns.entry(conn.0) else { return };
         let status = response.status.to_string();
@@ -38,7 +43,8 @@ impl Front {
         self.touch(conn);
     }
 
-    /// Adds to it. How many bytes of the connection's answers wait for its client then; none if nobody wants them any more.
+    /// Appends to the body of a response. Returns the number of bytes that are now waiting for the client to
+    /// read them, or `None` if the request was cancelled or the connection is closed.
     pub fn push_page(&mut self, conn: ConnId, page: grpc::CallId, body: &[u8]) -> Option<usize> {
         let server = &mut self.conns.entry(conn.0)?.server;
         let is_wanted = server.push_page(page, body);
@@ -47,7 +53,7 @@ impl Front {
         is_wanted.then_some(waiting)
     }
 
-    /// Ends it.
+    /// Ends a response that was started with [`Dispatcher::begin_http_response`].
     pub fn end_page(&mut self, conn: ConnId, page: grpc::CallId) {
         if let Some(connection) = self.conns.entry(conn.0) {
             connection.server.end_page(page);

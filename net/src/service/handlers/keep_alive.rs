@@ -1,7 +1,8 @@
-//! The streaming call `LeaseKeepAlive`: one answer a request, in their order.
+//! Handler of the `LeaseKeepAlive` stream, which sends one response per request, in request order.
 //!
-//! A renewal is answered at once, from memory. One that must wait (the lease has run out and is being revoked, or a
-//! checkpoint of it must be forgotten first) holds up the requests behind it on the same call, as in etcd, and no others.
+//! The leader normally renews a lease immediately, from memory. A renewal must wait if the lease has expired
+//! and is being revoked, if its lease checkpoint must be cleared first, or if another member is the leader.
+//! As in etcd, it then delays the later requests of the same stream, but not those of other streams.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -20,27 +21,27 @@ use crate::service::authn::Credentials;
 use crate::service::streams::Streamed;
 use crate::service::{ConnId, Front, Place, Waiting};
 
-/// Requests of one call that may wait behind one that waits.
+/// Maximum number of unanswered requests on one stream. A further request ends the call with a timeout error.
 const WAITING_MAX: usize = 1 << 16;
 
-/// A call.
+/// The state of one `LeaseKeepAlive` stream.
 #[derive(Debug, Default)]
 pub struct KeepAlive {
     credentials: Credentials,
-    /// Requests not answered; the first one waits for the replica.
+    /// Leases of the unanswered requests, oldest first. Only the first one is waiting for the replica.
     waiting: VecDeque<LeaseId>,
-    /// The client has sent its last request.
+    /// Whether the client has sent its last request.
     half_closed: bool,
 }
 
 impl Front {
-    /// A call of `LeaseKeepAlive` was admitted.
+    /// Registers a newly admitted `LeaseKeepAlive` call.
     pub(in crate::service) fn open_keep_alive(&mut self, place: Place, credentials: Credentials) -> Streamed {
         self.keep_alives.insert(place.key(), KeepAlive { credentials, ..KeepAlive::default() });
         Streamed::Nothing
     }
 
-    /// Its next request.
+    /// Handles the next request of a stream. It is queued if an earlier request is still unanswered.
     pub(in crate::service) fn take_keep_alive(
         &mut self,
         now: Instant,
@@ -48,9 +49,12 @@ impl Front {
         message: &[u8],
         replica: &mut Replica,
     ) -> Result<Streamed, Fatal> {
-        let call = self.keep_alives.get_mut(&place.key()).expect("a call is open until it ends");
+        let call = self
+            .keep_alives
+            .get_mut(&place.key())
+            .expect("an open keep-alive call has an entry in the table");
         let outcome = match lease::decode_keep_alive(message) {
-            Err(malformed) => Err(Refusal::of_stream(malformed)),
+            Err(malformed) => Err(Refusal::of_streamed(&malformed)),
             Ok(_) if call.waiting.len() == WAITING_MAX => Err(ApiError::Timeout.into()),
             Ok(id) if !call.waiting.is_empty() => {
                 call.waiting.push_back(id);
@@ -64,7 +68,8 @@ impl Front {
         })
     }
 
-    /// Its client has sent the last request. `None` if it is not a call of `LeaseKeepAlive`.
+    /// Handles the end of the request stream. The call ends once all requests have been answered. Returns
+    /// `None` if the call is not `LeaseKeepAlive`.
     pub(in crate::service) fn half_close_keep_alive(&mut self, place: Place) -> Option<Streamed> {
         let call = self.keep_alives.get_mut(&place.key())?;
         call.half_closed = true;
@@ -74,7 +79,8 @@ impl Front {
         })
     }
 
-    /// The leader, another member, renewed the lease of the first request of a call, or has no such lease.
+    /// Handles the leader's reply to a forwarded renewal, and continues with the stream's queued requests.
+    /// `times` is `None` if the lease does not exist.
     pub(in crate::service) fn kept_alive(
         &mut self,
         now: Instant,
@@ -84,14 +90,15 @@ impl Front {
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
         let Some(call) = self.keep_alives.get_mut(&place.key()) else { return Ok(()) };
-        let id = call.waiting.pop_front().expect("the first request waited");
+        let id = call.waiting.pop_front().expect("the forwarded renewal is at the front of the queue");
         let header = Front::origin(replica).at(replica.store().published().1.revision);
         let answer = lease::keep_alive(header, id, times.map_or(0, |times| times.granted));
         crate::service::streams::settle(place, Streamed::Message(answer), server);
         self.resume_keep_alive(now, place, Ok(()), server, replica)
     }
 
-    /// What the first request of a call waited for has happened, or has failed.
+    /// Processes a stream's queued requests until one has to wait. If `outcome` is an error, the wait of the
+    /// first request has failed, and the call ends.
     pub(in crate::service) fn resume_keep_alive(
         &mut self,
         now: Instant,
@@ -118,7 +125,8 @@ impl Front {
         Ok(())
     }
 
-    /// Renews a lease. With [`Streamed::Nothing`] the request waits, and is the first of its call that does.
+    /// Renews a lease. If it returns [`StreamAction::Nothing`], the request has to wait and has been put at
+    /// the front of the stream's queue.
     fn renew(
         &mut self,
         now: Instant,
@@ -147,12 +155,15 @@ impl Front {
     }
 
     fn wait_to_renew(&mut self, place: Place, id: LeaseId) -> CallId {
-        let call = self.keep_alives.get_mut(&place.key()).expect("a call is open until it ends");
+        let call = self
+            .keep_alives
+            .get_mut(&place.key())
+            .expect("an open keep-alive call has an entry in the table");
         call.waiting.push_front(id);
         CallId(self.waiting.insert(Waiting::KeepAlive(place)).to_u64())
     }
 
-    /// Whether who opened a call may write the keys of a lease.
+    /// Checks that the user of the stream may write every key attached to the lease.
     fn may_renew(
         &mut self,
         now: Instant,
@@ -175,12 +186,12 @@ impl Front {
         Streamed::End(status)
     }
 
-    /// The call is over.
+    /// Forgets a call that has ended.
     pub(in crate::service) fn forget_keep_alive(&mut self, place: Place) {
         self.keep_alives.remove(&place.key());
     }
 
-    /// All calls of a connection are over.
+    /// Forgets the calls of a closed connection.
     pub(in crate::service) fn forget_keep_alives_of(&mut self, conn: ConnId) {
         let number = conn.0.to_u64();
         let calls = self.keep_alives.range((number, 0)..=(number, u64::MAX)).map(|(&key, _)| key);

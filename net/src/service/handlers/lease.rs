@@ -1,4 +1,7 @@
-//! The calls of the Lease service that take one message; the streaming one is in `keep_alive`.
+//! Handlers of the unary calls of the Lease service. `LeaseKeepAlive` is in `keep_alive`.
+//!
+//! Grants and revocations are proposed like writes. For `LeaseTimeToLive`, the remaining time comes from the
+//! leader and the attached keys come from this member's store.
 
 use std::time::Instant;
 
@@ -19,19 +22,20 @@ use crate::service::scan::{Task, Work};
 use crate::service::{Front, Place, Waiting};
 use crate::slab::Key;
 
-/// The keys of a lease being listed, in slices.
+/// A `LeaseTimeToLive` response in preparation, whose attached keys are collected by a scan.
 #[derive(Debug)]
 pub struct Listing {
     id: LeaseId,
-    /// What the leader said, if that is another member.
+    /// The leader's reply, in which `None` means that the lease does not exist. The outer option is `None` if
+    /// this member is the leader.
     told: Option<Option<LeaseTimes>>,
-    /// The last key listed.
+    /// The last key collected, after which the scan resumes.
     after: Option<Vec<u8>>,
     keys: AttachedKeys,
 }
 
 impl Listing {
-    /// Goes on until the budget is used up; true when all keys are listed.
+    /// Collects keys until the budget is used up. Returns `true` once all keys have been collected.
     pub fn advance(&mut self, backend: &impl Backend, mut budget: Budget) -> Result<bool, Cold> {
         let Listing { id, after, keys, .. } = self;
         let start = after.clone();
@@ -44,7 +48,7 @@ impl Listing {
         })
     }
 
-    /// The answer.
+    /// Encodes the `LeaseTimeToLive` response.
     pub fn answer(&self, now: Instant, replica: &Replica) -> Vec<u8> {
         let times = self.told.unwrap_or_else(|| replica.lessor().times(now, self.id));
         let header = Front::origin(replica).at(replica.store().published().1.revision);
@@ -53,7 +57,7 @@ impl Listing {
 }
 
 impl Front {
-    /// Proposes to grant or to revoke a lease.
+    /// Handles `LeaseGrant` and `LeaseRevoke` by proposing them.
     pub(in crate::service) fn serve_lease(
         &mut self,
         now: Instant,
@@ -78,7 +82,8 @@ impl Front {
         }
     }
 
-    /// Tells how long a lease has left, and which keys are attached to it.
+    /// Handles `LeaseTimeToLive`. A follower first queries the leader, and a new leader waits until it has
+    /// taken charge of the leases.
     pub(in crate::service) fn time_to_live(
         &mut self,
         now: Instant,
@@ -102,7 +107,8 @@ impl Front {
         self.list_lease(now, place, (id, wants_keys), None, replica)
     }
 
-    /// Answers with the times `told` by the leader, or those this member knows.
+    /// Responds to `LeaseTimeToLive`, after a scan if the keys were requested. It uses `leader_times` if
+    /// given, and otherwise this member's lessor.
     fn list_lease(
         &mut self,
         now: Instant,
@@ -119,7 +125,7 @@ impl Front {
         Served::Message(listing.answer(now, replica))
     }
 
-    /// The leader, another member, told the times of a lease.
+    /// Handles the leader's reply to a forwarded renewal or `LeaseTimeToLive` query.
     pub(in crate::service) fn on_lease_times(
         &mut self,
         now: Instant,
@@ -135,12 +141,13 @@ impl Front {
             Some(Waiting::Again { place, .. }) => {
                 let Some(message) = self.held.remove(&place.key()) else { return Ok(()) };
                 self.with(place, |front, server| {
-                    let request = lease::decode_time_to_live(&message).expect("it was decoded before");
+                    let request = lease::decode_time_to_live(&message)
+                        .expect("the request was decoded successfully when it arrived");
                     let served = front.list_lease(now, place, request, Some(times), replica);
                     front.settle(place, served, server, replica)
                 })
             }
-            Some(waiting) => unreachable!("times of a lease for {waiting:?}"),
+            Some(waiting) => unreachable!("unexpected lease reply for pending call {waiting:?}"),
         }
     }
 }

@@ -1,25 +1,28 @@
-//! REWRITE: describe this module.
+//! The handlers of the individual RPCs, with one module per service.
+//!
+//! Each module adds methods to [`Dispatcher`](super::Dispatcher). A handler receives a call that has been
+//! admitted, uses [`api`](crate::api) to decode the request and encode the response, and reads the store or
+//! submits work to the replica.
+//!
+//! | module | calls |
+//! |---|---|
+//! | `kv` | `Range`, `RangeStream`, `Put`, `DeleteRange`, `Txn`, `Compact` |
+//! | `watch` | `Watch` |
+//! | `lease`, `keep_alive` | the unary Lease calls; the `LeaseKeepAlive` stream |
+//! | `cluster` | membership changes and `MoveLeader` |
+//! | `maintenance` | `Status`, `Hash`, `HashKV`, `Snapshot`, `Defragment` |
+//! | `auth` | the Auth service |
+//! | `concurrency` | the Lock and Election services |
+//! | `health` | `grpc.health.v1.Health/Watch` |
+//! | `http` | plain HTTP requests that arrive over HTTP/2 |
 
-// The Lease service.
-pub(crate) mod lease;
-
-// The stream that keeps leases alive.
-pub(crate) mod keep_alive;
-
-// Changes of members and of the leader.
-pub(crate) mod cluster;
-
-// The Lock and Election services.
-pub(crate) mod concurrency;
-
-// Requests that are no gRPC.
-pub(crate) mod http;
-
-// The Auth service.
 pub(crate) mod auth;
-
-// The stream that tells whether the server serves.
+pub(crate) mod cluster;
+pub(crate) mod concurrency;
 pub(crate) mod health;
-
-// Watch streams.
+pub(crate) mod http;
+pub(crate) mod keep_alive;
+pub(crate) mod kv;
+pub(crate) mod lease;
+pub(crate) mod maintenance;
 pub(crate) mod watch;

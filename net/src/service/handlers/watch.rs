@@ -1,8 +1,12 @@
-//! Watch streams between calls and the engine's [`Watchers`].
+//! Handler of the `Watch` stream, which connects gRPC calls to the engine's [`Watchers`].
 //!
-//! A call that has something to tell asks to be asked when it may write, and then tells as much as its windows allow. What
-//! it does not tell stays where it is: as a note in the engine, or as a batch that is being read from the history. A
-//! short response is encoded in one go, a long one is counted first and then sent piece by piece, as long answers are.
+//! Output is driven by flow control. A stream with pending responses asks to be notified when it is writable,
+//! and then sends as much as its windows allow. Unsent events are not buffered as bytes. They remain a queued
+//! notification in the engine, or a batch that is read from the history (the store's sequence of records) on
+//! demand.
+//!
+//! A small response is encoded in one step. A large one is measured first, because gRPC sends the length
+//! before the message, and is then encoded incrementally like any streamed response.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -24,63 +28,66 @@ use crate::service::scan::{Task, Work};
 use crate::service::streams::Streamed;
 use crate::service::{ConnId, Front, Place, Waiting};
 
-/// Records that matching may pass in one turn, fewer if many watch them.
+/// Maximum number of new records matched against watchers per iteration. Records with many watchers cost
+/// more, so fewer of them are matched.
 const MATCH_BUDGET: Budget = Budget(4 * Budget::SLICE.0);
 
-/// Records that all watchers that are behind may pass in one turn.
+/// Maximum number of records that all unsynced watchers together visit per iteration.
 const CATCH_UP_BUDGET: Budget = Budget(4 * Budget::SLICE.0);
 
-/// What each stream may pass of them, whatever others do.
+/// Number of records that each stream may visit even when other streams have used up [`CATCH_UP_BUDGET`].
 const CATCH_UP_LEAST: u32 = 64;
 
-/// The Watch calls of all connections.
+/// The state of the `Watch` calls of all connections.
 #[derive(Debug)]
 pub struct Watches {
     pub core: Watchers,
     calls: BTreeMap<(u64, u64), Call>,
-    /// By the engine's stream.
+    /// Maps the engine's stream IDs to their gRPC calls.
     places: BTreeMap<StreamId, Place>,
     memo: Memo,
+    /// The unused part of this iteration's [`CATCH_UP_BUDGET`].
     budget: Budget,
-    /// Published changes are left to be matched.
+    /// Whether some published changes have not been matched against watchers yet.
     pub has_more: bool,
-    /// Events told.
+    /// Total number of events sent.
     events: u64,
     leaderless_since: Option<Instant>,
 }
 
-/// One call.
+/// The state of one `Watch` call.
 #[derive(Debug)]
 struct Call {
     stream: StreamId,
-    /// The client would rather have an error than wait for a leader.
+    /// Whether the client asked for the stream to fail when the member has no leader.
     requires_leader: bool,
     credentials: Credentials,
     outgoing: Option<Outgoing>,
 }
 
-/// A batch on its way out.
+/// The progress of the event batch that a stream is sending.
 #[derive(Debug)]
 enum Outgoing {
-    /// It may be short.
+    /// Nothing has been done yet. The batch may be small enough to encode in one step.
     Fresh(Batch),
-    /// Its length is being counted; in parts, if that was found to be needed.
+    /// The length of the next message is being computed. `fragmented` is set if the batch is split into
+    /// several messages.
     Counting { batch: Batch, plan: Plan, in_parts: bool },
-    /// Its bytes are being sent.
+    /// The events of one message are being sent. `more` is set if another fragment follows.
     Sending { batch: Batch, left: Events, count: u64, skip: usize, more: bool },
 }
 
-/// Why filling stops.
+/// The reason why a stream stopped producing output.
 enum Stop {
-    /// The windows are used up.
+    /// The bytes allowed for this call have been used up.
     Full,
-    /// There is nothing to tell.
+    /// The stream has nothing to send.
     Idle,
-    /// The turn's budget is used up.
+    /// The iteration's budget has been used up.
     More,
-    /// Something must be brought in first.
+    /// Data must be loaded first.
     Cold(Cold),
-    /// What was to be told is lost.
+    /// The events are no longer available, or their message cannot be completed. The call must end.
     Lost,
 }
 
@@ -119,7 +126,7 @@ impl Watches {
 }
 
 impl Front {
-    /// A Watch call was admitted.
+    /// Registers a newly admitted `Watch` call.
     pub(in crate::service) fn open_watch(
         &mut self,
         now: Instant,
@@ -128,6 +135,7 @@ impl Front {
         credentials: Credentials,
     ) -> Streamed {
         let (conn, call) = place.key();
+        // The second argument only spreads the progress notifications of different streams over time.
         let stream = self.watches.core.open(now, conn.wrapping_mul(31).wrapping_add(call));
         let call = Call { stream, requires_leader, credentials, outgoing: None };
         self.watches.calls.insert(place.key(), call);
@@ -135,7 +143,8 @@ impl Front {
         Streamed::Nothing
     }
 
-    /// A Watch call has sent its next message.
+    /// Handles a request of a `Watch` stream: creates or cancels a watcher, or requests a progress
+    /// notification.
     pub(in crate::service) fn take_watch_request(
         &mut self,
         now: Instant,
@@ -144,7 +153,8 @@ impl Front {
         backend: &mut impl Backend,
     ) -> Streamed {
         if self.relay.is_some() && backend.standing().asks_who {
-            // The stream is older than that. On the next one, who asks is known.
+            // Authentication was enabled after this stream was opened, and a frontend thread cannot authorize
+            // watchers. End the stream; the client's next one is forwarded to the replica thread.
             self.watches.close(place);
             return Streamed::End(Status::new(Code::Unavailable, LOST_TEXT));
         }
@@ -175,7 +185,8 @@ impl Front {
         Streamed::Writable
     }
 
-    /// Whether who opened a call may watch these keys. That is asked once: later changes of rights do not end a watcher.
+    /// Checks that the user of the stream may read `keys`. The check runs only when a watcher is created, so
+    /// later changes of permissions do not cancel it.
     fn check_watch(
         &mut self,
         now: Instant,
@@ -188,30 +199,30 @@ impl Front {
         }
         let Some(call) = self.watches.calls.get(&place.key()) else { return Ok(()) };
         self.identify_now(now, &call.credentials.clone(), backend.replica())?;
-        // As in etcd, an empty key is the first there is.
+        // As in etcd, an empty key stands for the smallest possible key.
         let key = if keys.key.is_empty() { &[0][..] } else { keys.key };
         backend.replica().auth().check(self.by(), Access::Read, KeyRange { key, ..keys })
     }
 
-    /// What the keys of a call's watchers take.
+    /// Returns the bytes used by the key ranges of a call's watchers, or 0 if the call is not a `Watch`.
     pub(in crate::service) fn watched_bytes(&self, place: Place) -> usize {
         let call = self.watches.calls.get(&place.key());
         call.map_or(0, |call| self.watches.core.key_bytes(call.stream))
     }
 
-    /// A call is over; true if it was a Watch.
+    /// Removes the watchers of a call that has ended. Does nothing if the call is not a `Watch`.
     pub(in crate::service) fn close_watch(&mut self, place: Place) {
         self.watches.close(place);
     }
 
-    /// A connection is gone.
+    /// Removes the watch streams of a closed connection.
     pub(in crate::service) fn close_watches_of(&mut self, conn: ConnId) {
         for place in self.watches.places_of(conn) {
             self.watches.close(place);
         }
     }
 
-    /// Calls of a connection may have passed their deadline.
+    /// Removes the watch streams of a connection whose calls have ended, for example at their deadline.
     pub(in crate::service) fn close_dead_watches(&mut self, conn: ConnId) {
         let places = self.watches.places_of(conn);
         let Some(connection) = self.conns.entry(conn.0) else { return };
@@ -222,8 +233,12 @@ impl Front {
         }
     }
 
-    /// Call it each turn after the replica's: matches what was published, and finds the streams that have something to
-    /// tell.
+    /// Matches newly published changes against the watchers, and schedules output for the streams that have
+    /// responses to send. Call it in every event-loop iteration, after advancing the replica.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if a record that must be matched is corrupt.
     pub fn run_watches(&mut self, now: Instant, backend: &mut impl Backend) -> Result<(), Fatal> {
         self.watches.budget = CATCH_UP_BUDGET;
         let matched = self.watches.core.on_published(now, &backend.view(), &mut MATCH_BUDGET.clone());
@@ -246,7 +261,7 @@ impl Front {
         Ok(())
     }
 
-    /// Ends the streams that want a leader, when there was none for a time.
+    /// Ends the streams that require a leader if there has been none for `Config::no_leader_timeout`.
     fn check_leader(&mut self, now: Instant, backend: &impl Backend) {
         if backend.standing().leader.is_some() {
             self.watches.leaderless_since = None;
@@ -258,7 +273,7 @@ impl Front {
         }
     }
 
-    /// Ends all Watch calls, because the server does.
+    /// Ends all `Watch` calls because the server is shutting down.
     pub(in crate::service) fn stop_watches(&mut self) {
         self.end_watches(ApiError::Stopped, |_| true);
     }
@@ -275,12 +290,13 @@ impl Front {
         }
     }
 
-    /// Streams, watchers, and events told.
+    /// Returns the engine's counts of streams and watchers, and the total number of events sent.
     pub fn watch_counts(&self) -> (Counts, u64) {
         (self.watches.core.counts(), self.watches.events)
     }
 
-    /// Tells what a Watch call's windows allow.
+    /// Sends about `capacity` bytes of a watch stream's pending responses. Does nothing if the call is not a
+    /// `Watch`.
     pub(in crate::service) fn fill_watch(
         &mut self,
         place: Place,
@@ -289,7 +305,7 @@ impl Front {
         backend: &mut impl Backend,
     ) -> Result<(), Fatal> {
         let Some(mut call) = self.watches.calls.remove(&place.key()) else { return Ok(()) };
-        // Those who catch up must not take all of it, turn for turn.
+        // Guarantee a minimum, so that unsynced watchers cannot starve other streams in every iteration.
         self.watches.budget.0 = self.watches.budget.0.max(CATCH_UP_LEAST);
         let mut filling = Filling {
             origin: Front::origin(backend),
@@ -310,7 +326,7 @@ impl Front {
                 backend.fetch(&cold, CallId(key.to_u64()))?;
             }
             Stop::Lost => {
-                // The client comes again and is told that its revision is compacted.
+                // The client will reconnect and then learn that its revision has been compacted.
                 self.watches.close(place);
                 server.finish(place.call, &Status::new(Code::Unavailable, LOST_TEXT));
             }
@@ -319,17 +335,20 @@ impl Front {
     }
 }
 
-/// A call that is being written to.
+/// Writes the responses of one writable watch stream.
 struct Filling<'a> {
     origin: Origin,
+    /// Size in bytes at which a response is split, if the watcher allows fragments.
     part_len_max: u64,
     scratch: &'a mut Vec<u8>,
     call: grpc::CallId,
+    /// Bytes that may still be written.
     room: usize,
     server: &'a mut grpc::Server,
 }
 
 impl Filling<'_> {
+    /// Writes responses until the stream cannot continue, and returns the reason.
     fn fill(&mut self, call: &mut Call, watches: &mut Watches, backend: &impl Backend) -> Stop {
         loop {
             if self.room == 0 {
@@ -338,7 +357,7 @@ impl Filling<'_> {
             let step = match call.outgoing.take() {
                 None => self.poll(call, watches, backend),
                 Some(outgoing) => {
-                    // Until the step is done, the batch stays where the next attempt finds it.
+                    // An unfinished step stores its state back in the call, where the next attempt finds it.
                     self.step(outgoing, &mut call.outgoing, watches, backend)
                 }
             };
@@ -348,6 +367,8 @@ impl Filling<'_> {
         }
     }
 
+    /// Takes the stream's next response from the engine. A response without events is sent immediately, and a
+    /// batch of events becomes the call's outgoing batch.
     fn poll(&mut self, call: &mut Call, watches: &mut Watches, backend: &impl Backend) -> Result<(), Stop> {
         match watches.core.poll(call.stream, &backend.view(), &mut watches.budget)? {
             Poll::Message(Message::Events(batch)) => call.outgoing = Some(Outgoing::Fresh(batch)),
@@ -368,23 +389,24 @@ impl Filling<'_> {
         self.room = self.room.saturating_sub(self.scratch.len());
     }
 
+    /// Advances the outgoing batch by one stage, and stores its next state in `slot`.
     fn step(
         &mut self,
         outgoing: Outgoing,
-        place: &mut Option<Outgoing>,
+        slot: &mut Option<Outgoing>,
         watches: &mut Watches,
         backend: &impl Backend,
     ) -> Result<(), Stop> {
         match outgoing {
-            Outgoing::Fresh(batch) => self.encode(batch, place, watches, backend),
+            Outgoing::Fresh(batch) => self.encode(batch, slot, watches, backend),
             Outgoing::Counting { batch, plan, in_parts } => {
-                self.count(batch, plan, in_parts, place, watches, backend)
+                self.count(batch, plan, in_parts, slot, watches, backend)
             }
             Outgoing::Sending { batch, left, count, skip, more } => {
                 let mut sending = Sending { left, count, skip };
                 let sent = self.send(&mut sending, watches, backend);
                 let Sending { left, count, skip } = sending;
-                *place = match (&sent, count) {
+                *slot = match (&sent, count) {
                     (Ok(()), 0) if more => {
                         let plan = Plan::new(left);
                         Some(Outgoing::Counting { batch, plan, in_parts: true })
@@ -397,10 +419,11 @@ impl Filling<'_> {
         }
     }
 
+    /// Sends a batch as one message if it is small and in memory. Otherwise switches to measuring it.
     fn encode(
         &mut self,
         batch: Batch,
-        place: &mut Option<Outgoing>,
+        slot: &mut Option<Outgoing>,
         watches: &mut Watches,
         backend: &impl Backend,
     ) -> Result<(), Stop> {
@@ -419,26 +442,27 @@ impl Filling<'_> {
             }
             Ok(Encoded::Long) => {
                 let plan = Plan::new(batch.events.clone());
-                *place = Some(Outgoing::Counting { batch, plan, in_parts: false });
+                *slot = Some(Outgoing::Counting { batch, plan, in_parts: false });
                 Ok(())
             }
             Ok(Encoded::Lost) => Err(Stop::Lost),
             Err(cold) => {
-                // Its records, and those between them, may not fit into memory together: one after the other.
+                // The batch's records, and those between them, may not all fit in the cache at once. Process
+                // them one at a time.
                 let plan = Plan::new(batch.events.clone());
-                *place = Some(Outgoing::Counting { batch, plan, in_parts: false });
+                *slot = Some(Outgoing::Counting { batch, plan, in_parts: false });
                 Err(Stop::Cold(cold))
             }
         }
     }
 
-    /// Counts the events of the next message, and begins it when they are counted.
+    /// Measures the events of the next message, and starts the message once its length is known.
     fn count(
         &mut self,
         batch: Batch,
         mut plan: Plan,
         in_parts: bool,
-        place: &mut Option<Outgoing>,
+        slot: &mut Option<Outgoing>,
         watches: &mut Watches,
         backend: &impl Backend,
     ) -> Result<(), Stop> {
@@ -450,14 +474,15 @@ impl Filling<'_> {
             Ok(Planned::Part) => true,
             Ok(Planned::Lost) => return Err(Stop::Lost),
             unfinished => {
-                *place = Some(Outgoing::Counting { batch, plan, in_parts });
+                *slot = Some(Outgoing::Counting { batch, plan, in_parts });
                 return Err(unfinished.err().map_or(Stop::More, Stop::Cold));
             }
         };
-        // Two bytes of that head are there only if the message is a part.
+        // `head_len` includes two bytes for the `fragment` flag, which an unfragmented response does not
+        // have.
         let is_too_long = plan.len + head_len - 2 >= self.part_len_max;
         if batch.fragment && !in_parts && plan.count > 1 && is_too_long {
-            *place = Some(Outgoing::Counting { batch, plan: Plan::new(from), in_parts: true });
+            *slot = Some(Outgoing::Counting { batch, plan: Plan::new(from), in_parts: true });
             return Ok(());
         }
         self.scratch.clear();
@@ -467,10 +492,11 @@ impl Filling<'_> {
             return Err(Stop::Lost);
         }
         self.server.push_chunk(self.call, |out| out.extend_from_slice(scratch));
-        *place = Some(Outgoing::Sending { batch, left: from, count: plan.count, skip: 0, more });
+        *slot = Some(Outgoing::Sending { batch, left: from, count: plan.count, skip: 0, more });
         Ok(())
     }
 
+    /// Sends the events of a started message. It can stop and resume at any byte.
     fn send(
         &mut self,
         sending: &mut Sending,
@@ -495,7 +521,8 @@ impl Filling<'_> {
             let mut put = 0;
             self.server.push_chunk(self.call, |out| put = pieces.put(skip, room, out));
             if put == 0 {
-                // The call is over, or the event is not the one that was counted: to go on would be for ever.
+                // The call has ended, or this is not the event that was measured. Continuing would loop
+                // forever.
                 return Err(Stop::Lost);
             }
             (self.room, sending.skip) = (self.room - put, sending.skip + put);
@@ -508,13 +535,13 @@ impl Filling<'_> {
     }
 }
 
-/// Events of a message that was begun.
+/// The position within a message whose events are being sent.
 struct Sending {
     left: Events,
     count: u64,
-    /// Bytes of the next one that are sent.
+    /// Bytes of the next event that have already been sent.
     skip: usize,
 }
 
-const FLOODED_TEXT: &str = "etcdserver: too many watch requests without reading their answers";
+const FLOODED_TEXT: &str = "etcdserver: too many watch requests were sent without reading their responses";
 const LOST_TEXT: &str = "etcdserver: the watch is too far behind";

@@ -1,4 +1,5 @@
-//! Who asks: by a token, by a certificate, or not at all. What each may do is compared with etcd elsewhere.
+//! Tests of authentication with a token, with a client certificate, and without credentials. The permission
+//! rules themselves are covered by the differential tests against etcd.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use engine::replica::Config;
 use engine::types::Member;
 use prost::Message;
 
-use super::group::Group;
+use super::cluster::Group;
 use super::node::{JWT, Node};
 use super::{PUT, RANGE, WINDOW, failure, get, put};
 use crate::pb::authpb::{Permission, permission::Type};
@@ -20,7 +21,8 @@ fn ask<M: Message + Default>(node: &mut Node, client: usize, method: &str, reque
     node.call(client, &format!("/etcdserverpb.Auth/{method}"), request).unwrap()
 }
 
-/// A member that asks who its clients are: `root`, and `ann` who may have `a`, both with the password `pass`.
+/// Returns a member with authentication enabled, and a client. The users are `root` and `ann`, both with the
+/// password `pass`. `ann` may read and write the key `a`.
 fn asking() -> (Node, usize) {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
@@ -51,7 +53,7 @@ fn create(key: &str) -> pb::WatchRequest {
 }
 
 #[test]
-pub fn a_token_says_who_asks() {
+pub fn token_identifies_the_caller() {
     let (mut node, client) = asking();
     let nobody = failure(3, "etcdserver: user name is empty");
     assert_eq!(node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap_err(), nobody);
@@ -69,17 +71,17 @@ pub fn a_token_says_who_asks() {
     assert_eq!(code(PUT, "b", &token), 7);
     assert_eq!(code(RANGE, "a", &format!("Bearer {token}")), 0);
     assert_eq!(code(RANGE, "b", &token), 7);
-    // Another member might know it.
+    // This token refers to a future log index, so it is rejected only after a read index.
     assert_eq!(code(RANGE, "a", "letters.99999"), 16);
-    // No client may speak as the cores of a member do among each other.
+    // A client must not be able to use the pseudo-token of internal connections.
     assert_eq!(code(RANGE, "a", "certificate root"), 16);
 }
 
 #[test]
-pub fn a_stream_is_judged_by_the_token_it_began_with() {
+pub fn stream_is_authorized_with_the_token_that_opened_it() {
     let (mut node, client) = asking();
     let token = token(&mut node, client, "ann");
-    let mut told = |shown: &[(&'static str, &str)], key| {
+    let mut create_watcher = |shown: &[(&'static str, &str)], key| {
         let stream = node.open_stream(client, WATCH, shown);
         node.say(client, stream, &create(key));
         node.settle();
@@ -88,12 +90,12 @@ pub fn a_stream_is_judged_by_the_token_it_began_with() {
         (answer.watch_id, answer.canceled, answer.cancel_reason.clone())
     };
     let refused = |text: &str| (-1, true, format!("rpc error: code = {text}"));
-    assert_eq!(told(&[("token", &token)], "a"), (0, false, String::new()));
+    assert_eq!(create_watcher(&[("token", &token)], "a"), (0, false, String::new()));
     let denied = "PermissionDenied desc = etcdserver: permission denied";
-    assert_eq!(told(&[("token", &token)], "b"), refused(denied));
-    assert_eq!(told(&[], "a"), refused("InvalidArgument desc = etcdserver: user name is empty"));
+    assert_eq!(create_watcher(&[("token", &token)], "b"), refused(denied));
+    assert_eq!(create_watcher(&[], "a"), refused("InvalidArgument desc = etcdserver: user name is empty"));
     let unknown = "Unauthenticated desc = etcdserver: invalid auth token";
-    assert_eq!(told(&[("token", "x")], "a"), refused(unknown));
+    assert_eq!(create_watcher(&[("token", "x")], "a"), refused(unknown));
     let stream = node.open_stream(client, KEEP_ALIVE, &[]);
     node.say(client, stream, &pb::LeaseKeepAliveRequest { id: 7 });
     node.settle();
@@ -101,14 +103,15 @@ pub fn a_stream_is_judged_by_the_token_it_began_with() {
     assert_eq!(ended.unwrap_err(), failure(3, "etcdserver: user name is empty"));
 }
 
-/// Found by review: the balancer of a client may log in at one member and watch at another, which then refused it for good.
+/// Regression test: a client's load balancer can authenticate at one member and watch at another, which then
+/// rejected the watcher permanently.
 #[test]
-fn a_stream_waits_until_its_token_is_known() {
+fn stream_waits_until_the_member_has_applied_its_token() {
     let member = |id| {
         Node::with(move |config| {
             *config = Config::new(7, id, id);
             config.founders = [1, 2, 3].map(|id| Member { id, ..Member::default() }).to_vec();
-            // Nobody else is as fast as the first.
+            // Give the first member a shorter election timeout, so that it becomes the leader.
             config.raft.election_ticks /= if id == 1 { 2 } else { 1 };
         })
     };
@@ -133,7 +136,7 @@ fn a_stream_waits_until_its_token_is_known() {
     let [watch, keep_alive] = [WATCH, KEEP_ALIVE].map(|path| node.open_stream(third, path, &shown));
     node.say(third, watch, &create("a"));
     node.say(third, keep_alive, &pb::LeaseKeepAliveRequest { id: 7 });
-    // No member knows this one, and the stream is over with its first message.
+    // No member knows this token, so the stream must end at its first message.
     let unknown = node.open_stream(third, KEEP_ALIVE, &[("token", "letters.99999")]);
     for _ in 0..2 {
         node.say(third, unknown, &pb::LeaseKeepAliveRequest { id: 7 });
@@ -151,10 +154,10 @@ fn a_stream_waits_until_its_token_is_known() {
 }
 
 #[test]
-pub fn a_certificate_says_who_asks_unless_a_token_does() {
+pub fn certificate_identifies_the_caller_unless_a_token_is_present() {
     let (mut node, client) = asking();
     let conn = node.conn(client);
-    node.front.introduce(conn, &Authority::new("ca").issue("ann", &[]).der());
+    node.dispatcher.introduce(conn, &Authority::new("ca").issue("ann", &[]).der());
     assert!(node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).is_ok());
     let denied = node.call::<pb::PutResponse>(client, PUT, &put("b", "1")).unwrap_err();
     assert_eq!(denied, failure(7, "etcdserver: permission denied"));
@@ -165,7 +168,7 @@ pub fn a_certificate_says_who_asks_unless_a_token_does() {
 }
 
 #[test]
-pub fn users_outlive_a_restart_and_tokens_do_not() {
+pub fn users_survive_a_restart_but_simple_tokens_do_not() {
     let (mut node, client) = asking();
     let old = token(&mut node, client, "ann");
     let mut node = node.restart(|_| ());
@@ -180,7 +183,7 @@ pub fn users_outlive_a_restart_and_tokens_do_not() {
 }
 
 #[test]
-fn a_signed_token_outlives_a_restart_but_no_change_of_rights() {
+fn jwt_survives_a_restart_but_not_an_auth_change() {
     JWT.set(true);
     let (mut node, client) = asking();
     let token = token(&mut node, client, "ann");

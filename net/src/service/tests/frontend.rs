@@ -1,81 +1,82 @@
-//! Clients of another core than the replica's notice no difference.
+//! Checks that clients of a frontend thread see the same behaviour as clients of the replica thread.
 
 use std::time::Duration;
 
-use super::node::{ELSEWHERE, Node};
+use super::node::{Node, ON_FRONTEND};
 use super::{PUT, WINDOW, put};
 use crate::pb::etcdserverpb as pb;
 
-/// Runs tests of this module's neighbours once more.
+/// Runs tests from the neighbouring modules again, with their clients on a frontend thread.
 fn again(tests: &[fn()]) {
-    ELSEWHERE.set(true);
+    ON_FRONTEND.set(true);
     tests.iter().for_each(|test| test());
 }
 
 #[test]
-fn calls() {
+fn basic_calls_work_on_a_frontend_thread() {
     again(&[
-        super::one_of_each_kind,
-        super::errors_have_etcds_codes_and_texts,
-        super::alarms_status_members_and_health,
-        super::a_connection_that_closes_while_its_calls_wait,
+        super::every_kv_method_returns_its_response,
+        super::errors_use_the_same_codes_and_texts_as_etcd,
+        super::alarm_status_member_list_and_health_calls_are_served,
+        super::closing_a_connection_with_pending_calls_does_not_affect_others,
     ]);
 }
 
 #[test]
-fn long_answers() {
+fn streamed_responses_work_on_a_frontend_thread() {
     again(&[
-        super::an_answer_of_any_size_is_streamed_in_bounded_memory,
-        super::a_filter_that_keeps_little_gives_the_turn_back,
-        super::a_long_read_that_is_cancelled_leaves_nothing_behind,
-        super::a_long_answer_keeps_what_it_names_through_a_compaction,
-        super::answers_that_wait_for_windows_are_not_held_in_memory,
-        super::whole::a_range_in_parts_is_of_one_revision_and_follows_its_client,
-        super::whole::a_range_in_parts_is_refused_what_it_cannot_do,
+        super::large_response_is_streamed_in_bounded_memory,
+        super::selective_filter_returns_all_matches_across_iterations,
+        super::cancelled_large_range_releases_its_state,
+        super::streamed_response_pins_its_records_across_a_compaction,
+        super::responses_blocked_by_flow_control_are_not_buffered,
+        super::full_store::range_stream_reads_one_revision_and_respects_flow_control,
+        super::full_store::range_stream_rejects_unsupported_options,
     ]);
 }
 
 #[test]
-fn what_is_cold() {
+fn cache_misses_are_handled_on_a_frontend_thread() {
     again(&[
-        super::what_is_cold_after_a_restart_is_brought_in,
-        super::values_that_do_not_fit_into_memory_together_are_brought_in_one_after_the_other,
+        super::cold_data_is_loaded_on_demand_after_a_restart,
+        super::values_that_exceed_the_cache_together_are_loaded_one_at_a_time,
     ]);
 }
 
 #[test]
-fn watches() {
+fn watches_work_on_a_frontend_thread() {
     use super::watch::*;
     again(&[
-        a_watcher_from_creation_to_cancellation,
-        refusals_keep_the_stream_open,
-        the_past_the_future_and_what_is_compacted,
-        history_comes_in_batches_of_a_thousand_revisions,
-        filters_and_fragments,
-        progress_follows_the_events,
-        a_half_closed_stream_goes_on,
-        a_client_that_does_not_read_costs_little_and_misses_nothing,
-        the_end_of_the_server_ends_the_stream,
+        watcher_receives_events_until_it_is_cancelled,
+        rejected_create_requests_keep_the_stream_open,
+        watchers_handle_past_future_and_compacted_start_revisions,
+        past_events_arrive_in_batches_of_a_thousand_revisions,
+        filters_drop_events_and_large_responses_are_fragmented,
+        progress_is_reported_on_request_and_for_idle_watchers,
+        half_closed_watch_stream_keeps_receiving_events,
+        slow_watch_client_uses_bounded_memory_and_misses_no_event,
+        shutdown_ends_watch_streams,
     ]);
 }
 
 #[test]
-fn leases() {
+fn leases_work_on_a_frontend_thread() {
     use super::lease::*;
     again(&[
-        a_lease_from_its_grant_to_its_end,
-        refusals,
-        keys_move_between_leases,
-        a_stream_keeps_leases_alive,
-        a_lease_that_ran_out_is_answered_when_it_is_revoked,
-        a_lease_with_many_keys_goes_in_one_revision,
+        lease_deletes_its_keys_when_it_expires_or_is_revoked,
+        lease_ids_and_ttls_are_validated,
+        put_moves_a_key_between_leases,
+        keep_alive_stream_renews_leases,
+        renewal_of_an_expired_lease_waits_for_its_revocation,
+        lease_with_many_keys_is_revoked_in_one_revision,
     ]);
 }
 
-/// Found by `diff` with two executors: who no longer waited for a lock left its key to the others.
+/// Regression test: a forwarded `Lock` call that passed its deadline left its key behind, which blocked the
+/// other contenders.
 #[test]
-fn a_call_past_its_deadline_is_given_up_where_it_went() {
-    ELSEWHERE.set(true);
+fn forwarded_call_is_cancelled_on_the_replica_thread_at_its_deadline() {
+    ON_FRONTEND.set(true);
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     node.hold_log(true);
@@ -89,29 +90,29 @@ fn a_call_past_its_deadline_is_given_up_where_it_went() {
 }
 
 #[test]
-fn whoever_asks() {
+fn authentication_works_on_a_frontend_thread() {
     use super::auth::*;
     again(&[
-        a_token_says_who_asks,
-        a_stream_is_judged_by_the_token_it_began_with,
-        a_certificate_says_who_asks_unless_a_token_does,
-        users_outlive_a_restart_and_tokens_do_not,
+        token_identifies_the_caller,
+        stream_is_authorized_with_the_token_that_opened_it,
+        certificate_identifies_the_caller_unless_a_token_is_present,
+        users_survive_a_restart_but_simple_tokens_do_not,
     ]);
 }
 
 #[test]
-fn what_only_the_replica_knows() {
+fn maintenance_and_cluster_calls_work_on_a_frontend_thread() {
     again(&[
-        super::whole::hashes,
-        super::whole::a_snapshot_is_a_stream_of_pieces_and_a_hash,
-        super::members::changes_of_members_hear_etcds_words,
+        super::full_store::hash_kv_handles_current_past_and_compacted_revisions,
+        super::full_store::snapshot_is_streamed_in_chunks_followed_by_a_digest,
+        super::members::membership_changes_return_the_same_results_and_errors_as_etcd,
     ]);
 }
 
-/// A connection has numbers for a billion calls; here for ten.
+/// A channel has stream IDs for about a billion calls, but for only ten in tests.
 #[test]
-fn calls_go_on_when_a_connection_between_cores_is_used_up() {
-    ELSEWHERE.set(true);
+fn new_channel_is_opened_when_stream_ids_run_out() {
+    ON_FRONTEND.set(true);
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     let stream = node.open_stream(client, "/etcdserverpb.Lease/LeaseKeepAlive", &[]);
@@ -119,7 +120,10 @@ fn calls_go_on_when_a_connection_between_cores_is_used_up() {
         node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap();
     }
     let (open, all) = node.ways();
-    assert!(open == 2 && all >= 5, "{open} of {all}: the newest, and that of the stream");
+    assert!(
+        open == 2 && all >= 5,
+        "{open} of {all} channels are open; expected only the newest and the stream's"
+    );
     node.say(client, stream, &pb::LeaseKeepAliveRequest { id: 7 });
     node.settle();
     assert_eq!(node.messages::<pb::LeaseKeepAliveResponse>(client, stream).len(), 1);

@@ -1,4 +1,4 @@
-//! Leases as clients see them, on a clock that the test moves.
+//! Tests of the Lease service from a client's point of view, with a simulated clock.
 
 use super::*;
 
@@ -21,7 +21,7 @@ impl Node {
         answer.map(|answer| revision(&answer.header))
     }
 
-    /// Seconds left, seconds granted, keys.
+    /// Returns the remaining TTL and the granted TTL in seconds, and the attached keys.
     fn time_to_live(&mut self, client: usize, id: i64) -> (i64, i64, Vec<String>) {
         let request = pb::LeaseTimeToLiveRequest { id, keys: true };
         let answer: pb::LeaseTimeToLiveResponse = self.call(client, TIME_TO_LIVE, &request).unwrap();
@@ -47,7 +47,7 @@ impl Node {
         (revision(&answer.header), answer.kvs.iter().map(key).collect())
     }
 
-    /// Lets seconds pass, a check of leases at a time.
+    /// Advances the clock in steps of 100 ms, so that no check for expired leases is skipped.
     fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds * 10 {
             self.wait(Duration::from_millis(100));
@@ -61,7 +61,7 @@ impl Node {
         self.renewed(client, stream)
     }
 
-    /// Answers of a stream so far: id and seconds.
+    /// Returns the lease ID and TTL of each new response on a keep-alive stream.
     fn renewed(&mut self, client: usize, stream: u32) -> Vec<(i64, i64)> {
         let answers: Vec<pb::LeaseKeepAliveResponse> = self.messages(client, stream);
         answers.iter().map(|answer| (answer.id, answer.ttl)).collect()
@@ -71,7 +71,7 @@ impl Node {
 const NOT_FOUND: &str = "etcdserver: requested lease not found";
 
 #[test]
-pub fn a_lease_from_its_grant_to_its_end() {
+pub fn lease_deletes_its_keys_when_it_expires_or_is_revoked() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     assert_eq!(node.grant_lease(client, 7, 5), Ok((7, 5)));
@@ -85,7 +85,11 @@ pub fn a_lease_from_its_grant_to_its_end() {
     node.pass(4);
     assert_eq!(node.time_to_live(client, 7).0, 1);
     node.pass(2);
-    assert_eq!(node.keys(client), (5, vec![("c".into(), chosen)]), "both keys went in one revision");
+    assert_eq!(
+        node.keys(client),
+        (5, vec![("c".into(), chosen)]),
+        "both keys must be deleted in one revision"
+    );
     assert_eq!(node.time_to_live(client, 7), (-1, 0, vec![]));
     assert_eq!(node.leases(client), [chosen]);
     assert_eq!(node.revoke(client, chosen), Ok(6));
@@ -95,24 +99,24 @@ pub fn a_lease_from_its_grant_to_its_end() {
 }
 
 #[test]
-pub fn refusals() {
+pub fn lease_ids_and_ttls_are_validated() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
-    assert_eq!(node.grant_lease(client, -7, -1), Ok((-7, 2)), "the least time is one and a half elections");
+    assert_eq!(node.grant_lease(client, -7, -1), Ok((-7, 2)), "the minimum TTL is 1.5 election timeouts");
     assert_eq!(node.grant_lease(client, -7, 5), Err(failure(9, "etcdserver: lease already exists")));
     let too_large = failure(11, "etcdserver: too large lease TTL");
     assert_eq!(node.grant_lease(client, 8, 9_000_000_001), Err(too_large));
     assert_eq!(node.grant_lease(client, 8, 9_000_000_000), Ok((8, 9_000_000_000)));
     assert_eq!(node.revoke(client, 9), Err(failure(5, NOT_FOUND)));
     let revoked = node.revoke(client, 8);
-    assert_eq!(revoked, Ok(1), "without keys there is no revision");
+    assert_eq!(revoked, Ok(1), "revoking a lease without keys must not create a revision");
     let unset = pb::LeaseTimeToLiveRequest { id: 0, keys: false };
     let answer: pb::LeaseTimeToLiveResponse = node.call(client, TIME_TO_LIVE, &unset).unwrap();
     assert_eq!((answer.ttl, answer.granted_ttl), (-1, 0));
 }
 
 #[test]
-pub fn keys_move_between_leases() {
+pub fn put_moves_a_key_between_leases() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     for id in [1, 2] {
@@ -134,7 +138,7 @@ pub fn keys_move_between_leases() {
 }
 
 #[test]
-pub fn a_stream_keeps_leases_alive() {
+pub fn keep_alive_stream_renews_leases() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 3).unwrap();
@@ -159,7 +163,7 @@ pub fn a_stream_keeps_leases_alive() {
 }
 
 #[test]
-pub fn a_lease_that_ran_out_is_answered_when_it_is_revoked() {
+pub fn renewal_of_an_expired_lease_waits_for_its_revocation() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 3).unwrap();
@@ -168,7 +172,7 @@ pub fn a_lease_that_ran_out_is_answered_when_it_is_revoked() {
     node.hold_log(true);
     node.pass(4);
     assert_eq!(node.renew(client, stream, 7), []);
-    assert_eq!(node.renew(client, stream, 8), [], "answers keep their order");
+    assert_eq!(node.renew(client, stream, 8), [], "responses must keep the order of the requests");
     let other = node.open_stream(client, KEEP_ALIVE, &[]);
     assert_eq!(node.renew(client, other, 8), [(8, 60)]);
     let gone = node.open_stream(client, KEEP_ALIVE, &[]);
@@ -184,7 +188,7 @@ pub fn a_lease_that_ran_out_is_answered_when_it_is_revoked() {
 }
 
 #[test]
-fn leases_and_attachments_survive_a_restart_with_their_full_time() {
+fn leases_and_attached_keys_survive_a_restart_with_their_full_ttl() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 10).unwrap();
@@ -192,7 +196,7 @@ fn leases_and_attachments_survive_a_restart_with_their_full_time() {
     node.pass(9);
     let mut node = node.restart(|_| ());
     let client = node.connect(WINDOW);
-    // The full time and an election timeout.
+    // After a restart, the lease has its full TTL plus one election timeout.
     assert_eq!(node.time_to_live(client, 7), (11, 10, vec!["a".into()]));
     let stream = node.open_stream(client, KEEP_ALIVE, &[]);
     assert_eq!(node.renew(client, stream, 7), [(7, 10)]);
@@ -202,7 +206,7 @@ fn leases_and_attachments_survive_a_restart_with_their_full_time() {
 }
 
 #[test]
-pub fn a_lease_with_many_keys_goes_in_one_revision() {
+pub fn lease_with_many_keys_is_revoked_in_one_revision() {
     let mut node = Node::with(|config| config.apply_slice = Budget(64));
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 600).unwrap();
@@ -216,7 +220,7 @@ pub fn a_lease_with_many_keys_goes_in_one_revision() {
 }
 
 #[test]
-fn a_full_store_grants_nothing_and_revokes() {
+fn nospace_alarm_rejects_grants_but_allows_revocations() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 60).unwrap();

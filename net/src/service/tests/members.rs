@@ -1,10 +1,10 @@
-//! The Cluster service and `MoveLeader`: one member by itself, and one that is joined by another.
+//! Tests of the Cluster service and `MoveLeader`, with a single member and with a second one that joins it.
 
 use std::time::Duration;
 
 use engine::types::Member;
 
-use super::group::Group;
+use super::cluster::Group;
 use super::node::{Failure, Node};
 use super::{PUT, RANGE, WINDOW, failure, get, put};
 use crate::pb::etcdserverpb as pb;
@@ -30,7 +30,7 @@ fn named(config: &mut engine::replica::Config) {
 }
 
 #[test]
-pub fn changes_of_members_hear_etcds_words() {
+pub fn membership_changes_return_the_same_results_and_errors_as_etcd() {
     let mut node = Node::with(named);
     let client = node.connect(WINDOW);
     let list: pb::MemberListResponse = node.call(client, LIST, &pb::MemberListRequest::default()).unwrap();
@@ -41,9 +41,10 @@ pub fn changes_of_members_hear_etcds_words() {
         ("http://127.0.0.1:80", "http://127.0.0.1:79")
     );
 
-    let mut refused = |path: &str, request: &dyn Fn(&mut Node, &str) -> Result<(), Failure>, code, text| {
-        assert_eq!(request(&mut node, path), Err(failure(code, text)), "{path}");
-    };
+    let mut assert_rejected =
+        |path: &str, request: &dyn Fn(&mut Node, &str) -> Result<(), Failure>, code, text| {
+            assert_eq!(request(&mut node, path), Err(failure(code, text)), "{path}");
+        };
     let added = |request: pb::MemberAddRequest| {
         move |node: &mut Node, path: &str| {
             node.call::<pb::MemberAddResponse>(client, path, &request).map(drop)
@@ -51,9 +52,14 @@ pub fn changes_of_members_hear_etcds_words() {
     };
     let bad = "etcdserver: given member URLs are invalid";
     for urls in [&[][..], &["127.0.0.1:81"], &["http://127.0.0.1:81", "http://127.0.0.1:82/path"]] {
-        refused(ADD, &added(add(urls, true)), 3, bad);
+        assert_rejected(ADD, &added(add(urls, true)), 3, bad);
     }
-    refused(ADD, &added(add(&["http://127.0.0.1:80"], true)), 9, "etcdserver: Peer URLs already exists");
+    assert_rejected(
+        ADD,
+        &added(add(&["http://127.0.0.1:80"], true)),
+        9,
+        "etcdserver: Peer URLs already exists",
+    );
     let unknown = "etcdserver: member not found";
     let removed = |id| {
         move |node: &mut Node, path: &str| {
@@ -62,9 +68,9 @@ pub fn changes_of_members_hear_etcds_words() {
         }
     };
     let too_few = "etcdserver: re-configuration failed due to not enough started members";
-    refused(REMOVE, &removed(8), 2, too_few);
-    refused(REMOVE, &removed(9), 5, unknown);
-    refused(
+    assert_rejected(REMOVE, &removed(8), 2, too_few);
+    assert_rejected(REMOVE, &removed(9), 5, unknown);
+    assert_rejected(
         PROMOTE,
         &|node, path| {
             node.call::<pb::MemberPromoteResponse>(client, path, &pb::MemberPromoteRequest { id: 9 })
@@ -73,7 +79,7 @@ pub fn changes_of_members_hear_etcds_words() {
         5,
         unknown,
     );
-    refused(
+    assert_rejected(
         UPDATE,
         &|node, path| {
             let request = pb::MemberUpdateRequest { id: 9, peer_ur_ls: vec![] };
@@ -89,7 +95,7 @@ pub fn changes_of_members_hear_etcds_words() {
     assert_eq!(learner.peer_ur_ls, ["http://127.0.0.1:81", "http://127.0.0.1:82"]);
     assert_eq!((answer.members.len(), learner.is_learner, answer.header.unwrap().revision), (2, true, 0));
     assert!(answer.members.contains(&learner));
-    // Of SHA-1 over "http://127.0.0.1:81http://127.0.0.1:821800000000".
+    // The ID is derived from the SHA-1 hash of "http://127.0.0.1:81http://127.0.0.1:821800000000".
     assert_eq!(learner.id, 4_753_686_793_373_614_950);
     let too_many = node.call::<pb::MemberAddResponse>(client, ADD, &add(&["http://127.0.0.1:83"], true));
     assert_eq!(too_many, Err(failure(9, "etcdserver: too many learner members in cluster")));
@@ -98,9 +104,11 @@ pub fn changes_of_members_hear_etcds_words() {
     let text = "etcdserver: can only promote a learner member which is in sync with leader";
     assert_eq!(early, Err(failure(9, text)));
 
-    let update = pb::MemberUpdateRequest { id: learner.id, peer_ur_ls: vec!["whatever".into()] };
+    // The URLs of an update are stored exactly as they were sent.
+    let urls = ["http://127.0.0.1:85", " http://127.0.0.1:84"];
+    let update = pb::MemberUpdateRequest { id: learner.id, peer_ur_ls: urls.map(String::from).into() };
     let answer: pb::MemberUpdateResponse = node.call(client, UPDATE, &update).unwrap();
-    assert!(answer.members.iter().any(|member| member.peer_ur_ls == ["whatever"]));
+    assert!(answer.members.iter().any(|member| member.peer_ur_ls == urls));
     let remove = pb::MemberRemoveRequest { id: learner.id };
     let answer: pb::MemberRemoveResponse = node.call(client, REMOVE, &remove).unwrap();
     assert_eq!(answer.members.iter().map(|member| member.id).collect::<Vec<_>>(), [8]);
@@ -112,21 +120,21 @@ pub fn changes_of_members_hear_etcds_words() {
     assert_eq!(answer, Err(failure(9, "etcdserver: bad leader transferee")));
 }
 
-/// Three new members took the places of two old ones, and the third one was killed before its next checkpoint: it never found
-/// out how to answer them.
+/// Regression test: three new members replaced two old ones, and the remaining old member was killed before
+/// its next checkpoint. After its restart it never learned how to reach the new members.
 #[test]
-fn whoever_comes_back_says_that_its_members_have_changed_since() {
+fn restarted_member_reports_membership_changes_since_its_checkpoint() {
     let mut node = Node::with(named);
     let client = node.connect(WINDOW);
     node.call::<pb::MemberAddResponse>(client, ADD, &add(&["http://127.0.0.1:81"], true)).unwrap();
     node.reopen();
     assert_eq!(node.replica.roster().members().count(), 2);
-    assert!(node.replica.roster_changes() > 0, "the checkpoint had one member");
+    assert!(node.replica.roster_changes() > 0, "the checkpoint had only one member");
 }
 
-/// A member alone sends none.
+/// A single member sends no heartbeats, so none can be late until a second member is added.
 #[test]
-fn a_leader_counts_heartbeats_that_leave_too_late() {
+fn leader_counts_late_heartbeats() {
     let mut node = Node::with(named);
     let client = node.connect(WINDOW);
     let interval = Duration::from_millis(100);
@@ -140,7 +148,7 @@ fn a_leader_counts_heartbeats_that_leave_too_late() {
 }
 
 #[test]
-fn a_learner_serves_little_and_a_voter_may_lead() {
+fn learner_rejects_most_calls_and_can_lead_after_promotion() {
     let mut group = Group::new(vec![Node::with(named)]);
     let leader = group.connect(0);
     group.nodes[0].call::<pb::PutResponse>(leader, PUT, &put("a", "1")).unwrap();
@@ -185,14 +193,14 @@ fn a_learner_serves_little_and_a_voter_may_lead() {
     let status: pb::StatusResponse = group.nodes[1].call(other, STATUS, &pb::StatusRequest {}).unwrap();
     assert_eq!((status.is_learner, status.leader), (false, id));
 
-    // Who ends hands over to whom it has heard.
+    // A leader that shuts down transfers leadership to a member that it is in contact with.
     let now = group.nodes[1].now;
     assert_eq!(group.nodes[1].replica.hand_over(now), Some(8));
     group.settle();
     assert!(group.nodes[0].replica.raft().is_leader());
     assert_eq!(group.nodes[1].replica.hand_over(now), None);
 
-    // The other one is silent: nobody can take over.
+    // The other member no longer responds, so leadership cannot be transferred.
     let moving = group.nodes[0].send(leader, MOVE_LEADER, &to(id));
     for _ in 0..15 {
         group.nodes[0].wait(Duration::from_millis(100));
@@ -204,9 +212,10 @@ fn a_learner_serves_little_and_a_voter_may_lead() {
     assert_eq!(group.nodes[0].replica.hand_over(now), None);
 }
 
-/// Found by review: the alarm found no room behind writes that waited for a leader, which ended the member.
+/// Regression test: writes that were waiting for a leader filled the proposal queue. The `NOSPACE` alarm
+/// could then not be proposed, which stopped the member.
 #[test]
-fn a_full_store_without_a_leader_says_so() {
+fn exceeded_quota_is_reported_without_a_leader() {
     let mut node = Node::with(|config| {
         config.founders = [8, 9].map(|id| Member { id, ..Member::default() }).into();
         config.raft.uncommitted_bytes_max = 100;

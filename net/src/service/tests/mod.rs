@@ -1,26 +1,18 @@
-//! Requests as bytes into a member, answers as bytes out of it.
+//! Tests of the service layer. They feed HTTP/2 bytes to a dispatcher with a real replica on an in-memory
+//! disk, and decode its output.
+//!
+//! `node` and `cluster` are the test harness for one member and for several. This file has the shared request
+//! builders and the tests of the KV service, streamed responses, reclaim and cache misses. `frontend` repeats
+//! many tests on a frontend thread, and the other modules cover one feature each.
 
-// The member and its clients.
-mod node;
-
-// Several of them.
-mod group;
-
-// Calls that pass the whole store.
-mod whole;
-
-// All the same on another core than the replica's.
-mod frontend;
-
-// The Lease service.
-mod lease;
-// Who asks.
 mod auth;
-// Changes of members and of the leader.
-mod members;
-// Members that do not store the same.
+mod cluster;
 mod corruption;
-// Watch streams.
+mod frontend;
+mod full_store;
+mod lease;
+mod members;
+mod node;
 mod watch;
 
 use std::time::Duration;
@@ -32,7 +24,7 @@ use engine::replica::{CallId, Work};
 use engine::types::{Revision, Seq};
 use node::{Failure, Node};
 
-use super::scan;
+use super::response::prefetch;
 use crate::pb::etcdserverpb::{self as pb, request_op, response_op};
 use crate::pb::health;
 
@@ -43,7 +35,7 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 
-/// HTTP/2's own first window.
+/// The default initial flow-control window of HTTP/2, in bytes.
 const WINDOW: u32 = 65_535;
 
 fn put(key: &str, value: &str) -> pb::PutRequest {
@@ -70,14 +62,15 @@ fn get_op(key: &str) -> pb::RequestOp {
     pb::RequestOp { request: Some(request_op::Request::RequestRange(get(key))) }
 }
 
+/// Checks the cluster ID, member ID and term of a response header, and returns its revision.
 fn revision(header: &Option<pb::ResponseHeader>) -> i64 {
-    let header = header.as_ref().expect("answers have a header");
+    let header = header.as_ref().expect("the response has a header");
     assert_eq!((header.cluster_id, header.member_id, header.raft_term > 0), (7, 8, true));
     header.revision
 }
 
 #[test]
-fn one_of_each_kind() {
+fn every_kv_method_returns_its_response() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     let answer: pb::PutResponse = node.call(client, PUT, &put("a", "1")).unwrap();
@@ -113,39 +106,44 @@ fn one_of_each_kind() {
 }
 
 #[test]
-fn errors_have_etcds_codes_and_texts() {
+fn errors_use_the_same_codes_and_texts_as_etcd() {
     let mut node = Node::with(|config| config.request_bytes_max = 1000);
     let client = node.connect(WINDOW);
     let () = node.call(client, PUT, &put("a", "1")).map(|_: pb::PutResponse| ()).unwrap();
     let mut check = |path: &str, request: &dyn Fn(&mut Node, &str) -> Result<(), Failure>, code, text| {
         assert_eq!(request(&mut node, path), Err(failure(code, text)), "{path}");
     };
-    macro_rules! refused {
-        ($path:expr, $request:expr, $answer:ty, $code:expr, $text:expr) => {
-            check($path, &|node, path| node.call::<$answer>(client, path, &$request).map(drop), $code, $text)
+    macro_rules! assert_rejected {
+        ($path:expr, $request:expr, $response:ty, $code:expr, $text:expr) => {
+            check(
+                $path,
+                &|node, path| node.call::<$response>(client, path, &$request).map(drop),
+                $code,
+                $text,
+            )
         };
     }
-    refused!(PUT, put("", ""), pb::PutResponse, 3, "etcdserver: key is not provided");
+    assert_rejected!(PUT, put("", ""), pb::PutResponse, 3, "etcdserver: key is not provided");
     let leased = pb::PutRequest { lease: 5, ..put("a", "") };
-    refused!(PUT, leased, pb::PutResponse, 5, "etcdserver: requested lease not found");
+    assert_rejected!(PUT, leased, pb::PutResponse, 5, "etcdserver: requested lease not found");
     let future = pb::RangeRequest { revision: 99, ..get("a") };
     let text = "etcdserver: mvcc: required revision is a future revision";
-    refused!(RANGE, future, pb::RangeResponse, 11, text);
+    assert_rejected!(RANGE, future, pb::RangeResponse, 11, text);
     let future = pb::RangeRequest { revision: 99, ..range("a", "b") };
-    refused!(RANGE, future, pb::RangeResponse, 11, text);
+    assert_rejected!(RANGE, future, pb::RangeResponse, 11, text);
     let twice = pb::TxnRequest { success: vec![put_op("k", ""), put_op("k", "")], ..Default::default() };
-    refused!(TXN, twice, pb::TxnResponse, 3, "etcdserver: duplicate key given in txn request");
+    assert_rejected!(TXN, twice, pb::TxnResponse, 3, "etcdserver: duplicate key given in txn request");
     let compact = pb::CompactionRequest { revision: 9, physical: false };
-    refused!(COMPACT, compact, pb::CompactionResponse, 11, text);
+    assert_rejected!(COMPACT, compact, pb::CompactionResponse, 11, text);
     let large = put("a", &"x".repeat(1000));
-    refused!(PUT, large, pb::PutResponse, 3, "etcdserver: request is too large");
+    assert_rejected!(PUT, large, pb::PutResponse, 3, "etcdserver: request is too large");
     let unknown = "unknown method Nope for service etcdserverpb.KV";
-    refused!("/etcdserverpb.KV/Nope", get("a"), pb::RangeResponse, 12, unknown);
-    refused!("/foo.Bar/Nope", get("a"), pb::RangeResponse, 12, "unknown service foo.Bar");
+    assert_rejected!("/etcdserverpb.KV/Nope", get("a"), pb::RangeResponse, 12, unknown);
+    assert_rejected!("/foo.Bar/Nope", get("a"), pb::RangeResponse, 12, "unknown service foo.Bar");
 }
 
 #[test]
-fn alarms_status_members_and_health() {
+fn alarm_status_member_list_and_health_calls_are_served() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     let alarm = |action: i32| pb::AlarmRequest { action, member_id: 8, alarm: 1 };
@@ -171,9 +169,10 @@ fn alarms_status_members_and_health() {
     assert_eq!(answer.status, 1);
 }
 
-/// Found by review: after one refusal nothing was taken any more, however low the alarm and small the value.
+/// Regression test: after one put exceeded the quota, all later puts were rejected, even small ones after the
+/// alarm had been cleared.
 #[test]
-fn a_put_that_fits_is_taken_once_the_alarm_is_lowered() {
+fn put_within_the_quota_succeeds_after_the_alarm_is_cleared() {
     let mut node = Node::with(|config| config.quota_bytes = Some(1 << 20));
     let client = node.connect(WINDOW);
     let mut put_value = |len: usize| {
@@ -188,7 +187,7 @@ fn a_put_that_fits_is_taken_once_the_alarm_is_lowered() {
 }
 
 #[test]
-fn a_watch_of_the_health_hears_once_and_ends_with_the_server() {
+fn health_watch_gets_one_message_and_ends_at_shutdown() {
     const WATCH: &str = "/grpc.health.v1.Health/Watch";
     let mut node = Node::new();
     let client = node.connect(WINDOW);
@@ -197,20 +196,20 @@ fn a_watch_of_the_health_hears_once_and_ends_with_the_server() {
         let stream = node.send(client, WATCH, &request);
         node.settle();
         let told: Vec<health::HealthCheckResponse> = node.messages(client, stream);
-        assert_eq!(told.iter().map(|told| told.status).collect::<Vec<_>>(), [status]);
-        assert_eq!(node.stream(client, stream).status, None, "it stays open");
+        assert_eq!(told.iter().map(|response| response.status).collect::<Vec<_>>(), [status]);
+        assert_eq!(node.stream(client, stream).status, None, "the call must stay open");
         node.cancel(client, stream);
     }
-    assert!(node.front.health_watches.is_empty(), "cancelled");
+    assert!(node.dispatcher.health_watches.is_empty(), "cancelled calls must be forgotten");
     node.send(client, WATCH, &health::HealthCheckRequest::default());
     node.settle();
-    assert_eq!(node.front.health_watches.len(), 1);
+    assert_eq!(node.dispatcher.health_watches.len(), 1);
     let now = node.now;
-    node.front.shutdown(now);
-    assert!(node.front.health_watches.is_empty(), "the server ends");
+    node.dispatcher.shutdown(now);
+    assert!(node.dispatcher.health_watches.is_empty(), "shutdown must end the call");
 }
 
-/// Puts `count` keys with values of `len` bytes, many at a time.
+/// Puts `count` keys with values of `len` bytes, in batches of 500.
 fn fill(node: &mut Node, client: usize, count: usize, len: usize) {
     let value = "v".repeat(len);
     let keys: Vec<usize> = (0..count).collect();
@@ -225,7 +224,7 @@ fn fill(node: &mut Node, client: usize, count: usize, len: usize) {
 }
 
 #[test]
-fn an_answer_of_any_size_is_streamed_in_bounded_memory() {
+fn large_response_is_streamed_in_bounded_memory() {
     const KEYS: usize = 100_000;
     let mut node = Node::new();
     let writer = node.connect(WINDOW);
@@ -235,18 +234,18 @@ fn an_answer_of_any_size_is_streamed_in_bounded_memory() {
     let mut turns = 0;
     node.output_len_max = 0;
     while node.stream(reader, stream).status.is_none() {
-        assert!(node.turn(), "stuck after {turns} turns");
-        // The list is pinned: what is written meanwhile is not in it.
+        assert!(node.turn(), "no progress after {turns} iterations");
+        // The range reads a pinned revision, so these later writes must not appear in it.
         if turns % 50 == 0 {
             node.send(writer, PUT, &put(&format!("k{turns:06}x"), "later"));
             node.send(writer, PUT, &put(&format!("k{turns:06}"), "later"));
         }
         turns += 1;
-        let key = node.front.conns.keys().nth(reader).unwrap();
-        let held = node.front.conns.entry(key).unwrap().server.memory_bytes();
+        let key = node.dispatcher.conns.keys().nth(reader).unwrap();
+        let held = node.dispatcher.conns.entry(key).unwrap().server.memory_bytes();
         assert!(held <= 512 << 10, "{held} bytes held");
-        assert!(node.front.scratch.capacity() <= 512 << 10);
-        assert!(node.front.answers.len() <= 1 && node.front.tasks.len() <= 1);
+        assert!(node.dispatcher.scratch.capacity() <= 512 << 10);
+        assert!(node.dispatcher.answers.len() <= 1 && node.dispatcher.tasks.len() <= 1);
     }
     let answer: pb::RangeResponse = node.answer(reader, stream).unwrap();
     assert_eq!((answer.count, answer.kvs.len(), answer.more), (KEYS as i64, KEYS, false));
@@ -254,16 +253,16 @@ fn an_answer_of_any_size_is_streamed_in_bounded_memory() {
     for (n, kv) in answer.kvs.iter().enumerate() {
         assert_eq!((kv.key.as_ref(), kv.value.len()), (format!("k{n:06}").as_bytes(), 250));
     }
-    assert!(node.front.answers.is_empty() && node.front.tasks.is_empty());
+    assert!(node.dispatcher.answers.is_empty() && node.dispatcher.tasks.is_empty());
     assert!(node.output_len_max <= 512 << 10);
 }
 
 #[test]
-fn a_filter_that_keeps_little_gives_the_turn_back() {
+fn selective_filter_returns_all_matches_across_iterations() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     fill(&mut node, client, 60_000, 10);
-    // More than a list is kept of, and then 40,000 keys of which none is.
+    // The filter matches too many keys to collect in advance, and rejects the other 40,000 in a row.
     let filtered = pb::RangeRequest { max_mod_revision: 20_001, ..range("k", "l") };
     let answer: pb::RangeResponse = node.call(client, RANGE, &filtered).unwrap();
     assert_eq!((answer.kvs.len(), answer.count), (20_000, 60_000));
@@ -274,7 +273,7 @@ fn a_filter_that_keeps_little_gives_the_turn_back() {
 }
 
 #[test]
-fn a_long_read_that_is_cancelled_leaves_nothing_behind() {
+fn cancelled_large_range_releases_its_state() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     fill(&mut node, client, 20_000, 100);
@@ -283,7 +282,7 @@ fn a_long_read_that_is_cancelled_leaves_nothing_behind() {
         |node: &mut Node, client: usize, _: u32| node.close(client),
         |node: &mut Node, _: usize, _: u32| node.wait(Duration::from_secs(2)),
     ];
-    // While it is counted, and while it is sent.
+    // Cancel in each way, both during the scan (1 iteration) and while the response is being sent (40).
     for (n, turns) in [(0, 1), (0, 40), (1, 1), (1, 40), (2, 1), (2, 40)] {
         let reader = node.connect(1000);
         node.grant(reader, false);
@@ -291,11 +290,19 @@ fn a_long_read_that_is_cancelled_leaves_nothing_behind() {
         for _ in 0..turns {
             node.turn();
         }
-        assert_eq!(node.front.answers.len() + node.front.tasks.len(), 1, "{n} after {turns} turns");
+        assert_eq!(
+            node.dispatcher.answers.len() + node.dispatcher.tasks.len(),
+            1,
+            "cancellation method {n} after {turns} iterations"
+        );
         cancel[n](&mut node, reader, stream);
         node.settle();
-        assert_eq!(node.front.answers.len() + node.front.tasks.len(), 0, "{n} after {turns} turns");
-        assert!(node.front.waiting.is_empty());
+        assert_eq!(
+            node.dispatcher.answers.len() + node.dispatcher.tasks.len(),
+            0,
+            "cancellation method {n} after {turns} iterations"
+        );
+        assert!(node.dispatcher.waiting.is_empty());
         if n != 1 {
             node.close(reader);
         }
@@ -304,7 +311,7 @@ fn a_long_read_that_is_cancelled_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_connection_that_closes_while_its_calls_wait() {
+fn closing_a_connection_with_pending_calls_does_not_affect_others() {
     let mut node = Node::new();
     let (stays, goes) = (node.connect(WINDOW), node.connect(WINDOW));
     node.hold_log(true);
@@ -319,17 +326,18 @@ fn a_connection_that_closes_while_its_calls_wait() {
     let newcomer = node.connect(WINDOW);
     node.hold_log(false);
     node.settle();
-    // The writes happened, and nobody hears of another's.
+    // The closed connection's writes were applied, and their responses did not go to another client.
     let answer: pb::PutResponse = node.answer(stays, stream).unwrap();
     assert_eq!(revision(&answer.header), 12);
-    assert!(node.front.waiting.is_empty());
+    assert!(node.dispatcher.waiting.is_empty());
     let answer: pb::RangeResponse = node.call(newcomer, RANGE, &range("k", "l")).unwrap();
     assert_eq!(answer.count, 11);
 }
 
-/// Found by review: where the disk took the log and not the history as fast, what was not written grew without a bound.
+/// Regression test: when the disk kept up with the WAL but not with the history files, unwritten history grew
+/// without bound.
 #[test]
-fn writes_wait_for_a_history_that_is_behind() {
+fn writes_wait_while_too_much_history_is_unwritten() {
     let mut node = Node::with(|config| {
         config.history.chunk_bytes = 16 << 10;
         config.history_unwritten_max = 64 << 10;
@@ -343,7 +351,7 @@ fn writes_wait_for_a_history_that_is_behind() {
         node.settle();
     }
     let unwritten = node.replica.store().history().unwritten_bytes();
-    assert_eq!(unwritten, 80 << 10, "the chunk that was too much is the last");
+    assert_eq!(unwritten, 80 << 10, "applying must stop at the first chunk over the limit");
     let mut is_answered = |n: usize| node.stream(client, streams[n]).status.is_some();
     assert!(is_answered(0) && !is_answered(199));
     node.hold(None);
@@ -354,14 +362,14 @@ fn writes_wait_for_a_history_that_is_behind() {
 }
 
 #[test]
-fn a_linearizable_read_waits_for_what_is_committed_before_it() {
+fn linearizable_read_waits_for_earlier_committed_writes() {
     let mut node = Node::new();
     let (writer, reader) = (node.connect(WINDOW), node.connect(WINDOW));
     node.call::<pb::PutResponse>(writer, PUT, &put("a", "old")).unwrap();
     node.hold_log(true);
     let write = node.send(writer, PUT, &put("a", "new"));
     node.settle();
-    // Not durable, so not committed: both reads may see the old value, and nobody sees the new one.
+    // The write is not durable and therefore not committed, so both reads must see the old value.
     let early = node.send(reader, RANGE, &get("a"));
     let stale = node.send(reader, RANGE, &pb::RangeRequest { serializable: true, ..get("a") });
     node.settle();
@@ -370,13 +378,13 @@ fn a_linearizable_read_waits_for_what_is_committed_before_it() {
         assert_eq!(answer.kvs[0].value, "old");
     }
     assert!(node.stream(writer, write).status.is_none());
-    // Durable, and so committed, but not yet applied and published when the read comes.
+    // The write becomes durable and committed, but is not yet applied and published when the reads arrive.
     node.hold_log(false);
     let read = node.send(reader, RANGE, &get("a"));
     let listed = node.send(reader, RANGE, &range("a", "b"));
     let read_txn = pb::TxnRequest { success: vec![get_op("a")], ..Default::default() };
     let in_txn = node.send(reader, TXN, &read_txn);
-    assert_eq!(node.front.waiting.len(), 4, "the write and all three reads wait");
+    assert_eq!(node.dispatcher.waiting.len(), 4, "the write and all three reads must be pending");
     node.settle();
     let answer: pb::PutResponse = node.answer(writer, write).unwrap();
     let written = revision(&answer.header);
@@ -390,7 +398,8 @@ fn a_linearizable_read_waits_for_what_is_committed_before_it() {
 
 const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
 
-/// A member with small chunks, all of whose 2000 keys were written twice; `between` happens after the first time.
+/// Returns a member with small history chunks, and a client that has sent requests to overwrite all 2,000
+/// keys and compact the old values. `between` runs after the keys were first written.
 fn written_twice(between: impl FnOnce(&mut Node)) -> (Node, usize) {
     let mut node = Node::with(|config| config.history.chunk_bytes = 16 << 10);
     let writer = node.connect(WINDOW);
@@ -405,7 +414,7 @@ fn written_twice(between: impl FnOnce(&mut Node)) -> (Node, usize) {
 }
 
 #[test]
-fn a_long_answer_keeps_what_it_names_through_a_compaction() {
+fn streamed_response_pins_its_records_across_a_compaction() {
     let mut reader = None;
     let (mut node, _) = written_twice(|node| {
         let conn = node.connect(1000);
@@ -432,16 +441,16 @@ fn a_long_answer_keeps_what_it_names_through_a_compaction() {
     assert!(node.replica.store().reclaimed().tally().moved > 0);
 }
 
-/// Found by review: compaction gave nothing back for as long as somebody read what was cold.
+/// Regression test: compaction freed no space for as long as reads kept having cache misses.
 #[test]
-fn reads_that_may_go_on_do_not_hold_reclaim_up() {
+fn resumed_reads_do_not_block_reclaim() {
     let (mut node, _) = written_twice(|_| ());
     node.settle();
     let compacted = Revision(4001);
     assert!(!node.replica.is_reclaimed(compacted));
     for _ in 0..5000 {
         node.wait(Duration::from_millis(5));
-        // A page that is in memory by now, for a call that is gone.
+        // Request a page that is already in memory, for a call that no longer exists.
         let page = node.replica.store().published().0.page;
         node.replica.fetch(&Cold::Page(page), CallId(u64::from(u32::MAX))).unwrap();
         node.turn();
@@ -450,10 +459,10 @@ fn reads_that_may_go_on_do_not_hold_reclaim_up() {
 }
 
 #[test]
-fn upkeep_stands_back_for_a_write_but_not_for_ever() {
+fn maintenance_yields_to_a_pending_write_for_a_bounded_time() {
     let (mut node, client) = written_twice(|_| ());
     node.settle();
-    // The scan begins.
+    // Let the reclaim scan start.
     node.wait(Duration::from_millis(1));
     node.settle();
     node.hold_log(true);
@@ -469,7 +478,7 @@ fn upkeep_stands_back_for_a_write_but_not_for_ever() {
 }
 
 #[test]
-fn an_answer_that_nobody_takes_ends_and_defragment_waits_until_then() {
+fn defragment_waits_until_a_stalled_response_is_aborted() {
     let (mut node, client) = written_twice(|node| {
         let reader = node.connect(1000);
         node.grant(reader, false);
@@ -477,31 +486,31 @@ fn an_answer_that_nobody_takes_ends_and_defragment_waits_until_then() {
         node.settle();
     });
     node.settle();
-    assert_eq!(node.front.answers.len(), 1);
+    assert_eq!(node.dispatcher.answers.len(), 1);
     let first = node.send(client, DEFRAGMENT, &pb::DefragmentRequest {});
     let second = node.send(client, DEFRAGMENT, &pb::DefragmentRequest {});
     for _ in 0..50 {
         node.wait(Duration::from_secs(1));
         node.settle();
     }
-    assert!(node.stream(client, second).status.is_none(), "the floor is held");
-    assert_eq!(node.front.finishing.len(), 2);
+    assert!(node.stream(client, second).status.is_none(), "the stalled response must hold back reclaim");
+    assert_eq!(node.dispatcher.finishing.len(), 2);
     node.cancel(client, first);
-    assert_eq!(node.front.finishing.len(), 1);
+    assert_eq!(node.dispatcher.finishing.len(), 1);
     for _ in 0..20 {
         node.wait(Duration::from_secs(1));
         node.settle();
     }
-    assert!(node.front.answers.is_empty() && node.front.finishing.is_empty());
+    assert!(node.dispatcher.answers.is_empty() && node.dispatcher.finishing.is_empty());
     node.answer::<pb::DefragmentResponse>(client, second).unwrap();
-    // Nothing is left to do: both are answered at once.
+    // Nothing is left to reclaim, so both calls complete immediately.
     node.call::<pb::DefragmentResponse>(client, DEFRAGMENT, &pb::DefragmentRequest {}).unwrap();
     let compact = pb::CompactionRequest { revision: 4000, physical: true };
     assert_eq!(node.call::<pb::CompactionResponse>(client, COMPACT, &compact).unwrap_err().0, 11);
 }
 
 #[test]
-fn answers_that_wait_for_windows_are_not_held_in_memory() {
+fn responses_blocked_by_flow_control_are_not_buffered() {
     const CALLS: usize = 1000;
     const VALUE_LEN: usize = 15_000;
     let mut node = Node::new();
@@ -513,8 +522,8 @@ fn answers_that_wait_for_windows_are_not_held_in_memory() {
     let many: Vec<u32> = (1..CALLS).map(|_| node.send(reader, RANGE, &get("a"))).collect();
     node.settle();
     let held = node.waiting_bytes(reader);
-    assert!((100 * CALLS..1000 * CALLS).contains(&held), "{held} bytes for {CALLS} answers");
-    // Old calls may be ended by the thousand.
+    assert!((100 * CALLS..1000 * CALLS).contains(&held), "{held} bytes are buffered for {CALLS} responses");
+    // The limit on stream resets applies only to recent calls, so let these calls age before cancelling them.
     node.wait(crate::h2::abuse::RESET_AGE_MAX);
     for stream in many {
         node.cancel(reader, stream);
@@ -524,56 +533,56 @@ fn answers_that_wait_for_windows_are_not_held_in_memory() {
     let answer: pb::RangeResponse = node.answer(reader, one).unwrap();
     assert_eq!(answer.kvs[0].value.len(), VALUE_LEN);
     assert_eq!(node.waiting_bytes(reader), 0);
-    assert!(node.front.answers.is_empty());
+    assert!(node.dispatcher.answers.is_empty());
 }
 
 #[test]
-fn the_connection_that_holds_the_most_is_ended_when_all_hold_too_much() {
+fn largest_connection_is_evicted_when_total_memory_exceeds_the_limit() {
     let mut node = Node::new();
     let clients = [WINDOW; 3].map(|window| node.connect(window));
-    // Parts of messages, nearly as many as one connection may hold.
+    // Send partial messages. The second connection comes close to the per-connection limit.
     for (client, messages) in clients.into_iter().zip([10, 50, 20]) {
         node.send_parts(client, PUT, messages, 1 << 20);
     }
-    assert_eq!(node.front.poll_ended(), None);
+    assert_eq!(node.dispatcher.poll_ended(), None);
     let more: Vec<usize> = (0..4).map(|_| node.connect(WINDOW)).collect();
     for client in more {
         node.send_parts(client, PUT, 48, 1 << 20);
     }
-    assert_eq!(node.front.poll_ended(), Some(node.conn(clients[1])));
-    assert_eq!(node.front.poll_ended(), None);
+    assert_eq!(node.dispatcher.poll_ended(), Some(node.conn(clients[1])));
+    assert_eq!(node.dispatcher.poll_ended(), None);
     node.close(clients[1]);
     let answer: pb::RangeResponse = node.call(clients[0], RANGE, &get("a")).unwrap();
     assert_eq!(answer.count, 0);
 }
 
 #[test]
-fn a_long_answer_takes_no_more_of_a_turn_than_its_share() {
+fn streamed_response_stays_within_its_byte_budget_per_iteration() {
     const SHARE: usize = 20_000;
     let mut node = Node::new();
     let client = node.connect(1 << 20);
     fill(&mut node, client, 1000, 300);
     let stream = node.send(client, RANGE, &range("k", "l"));
     let conn = node.conn(client);
-    while node.front.answers.is_empty() {
+    while node.dispatcher.answers.is_empty() {
         node.replica.turn(node.now).unwrap();
-        node.front.run_slices(node.now, Budget::SLICE, &mut node.replica).unwrap();
+        node.dispatcher.run_slices(node.now, Budget::SLICE, &mut node.replica).unwrap();
     }
-    while node.front.poll_dirty().is_some() {}
+    while node.dispatcher.poll_dirty().is_some() {}
     let mut room = SHARE;
-    let len = node.front.output(conn, &mut node.replica, &mut room).unwrap().len();
+    let len = node.dispatcher.output(conn, &mut node.replica, &mut room).unwrap().len();
     assert!((SHARE..SHARE + 1000).contains(&len), "{len} bytes");
-    // Nothing more, and the next turn hears of it.
-    assert_eq!(node.front.output(conn, &mut node.replica, &mut room).unwrap().len(), len);
-    assert_eq!((node.front.poll_dirty(), node.front.poll_dirty()), (Some(conn), None));
-    node.front.run_slices(node.now, Budget::SLICE, &mut node.replica).unwrap();
+    // The budget is used up: there is no more output, and the connection is dirty for the next iteration.
+    assert_eq!(node.dispatcher.output(conn, &mut node.replica, &mut room).unwrap().len(), len);
+    assert_eq!((node.dispatcher.poll_dirty(), node.dispatcher.poll_dirty()), (Some(conn), None));
+    node.dispatcher.run_slices(node.now, Budget::SLICE, &mut node.replica).unwrap();
     node.rest(client);
     let answer: pb::RangeResponse = node.answer(client, stream).unwrap();
     assert_eq!(answer.kvs.len(), 1000);
 }
 
 #[test]
-fn what_is_cold_after_a_restart_is_brought_in() {
+fn cold_data_is_loaded_on_demand_after_a_restart() {
     let cold = |config: &mut engine::replica::Config| config.history.resident_bytes = 0;
     let mut node = Node::with(cold);
     let client = node.connect(WINDOW);
@@ -611,12 +620,12 @@ fn what_is_cold_after_a_restart_is_brought_in() {
     assert_eq!((answer.deleted, answer.prev_kvs.len()), (1000, 1000));
     let answer: pb::RangeResponse = node.call(client, RANGE, &range("k", "l")).unwrap();
     assert_eq!((answer.kvs.len(), answer.count), (16_900, 16_900));
-    assert!(node.front.waiting.is_empty() && node.front.answers.is_empty());
+    assert!(node.dispatcher.waiting.is_empty() && node.dispatcher.answers.is_empty());
 }
 
-/// Found by review: ten clients that listed values of a MiB made each turn last a tenth of a second.
+/// Regression test: ten clients that listed 1 MiB values made every event-loop iteration take 100 ms.
 #[test]
-fn long_records_are_not_read_far_ahead() {
+fn prefetch_of_large_records_is_limited_in_bytes() {
     let mut node = Node::with(|config| config.history.resident_bytes = 0);
     let client = node.connect(WINDOW);
     let value = "v".repeat(100 << 10);
@@ -624,7 +633,7 @@ fn long_records_are_not_read_far_ahead() {
         node.call::<pb::PutResponse>(client, PUT, &put(&format!("k{n:02}"), &value)).unwrap();
     }
     let seqs: Vec<Seq> = (1..=20).map(Seq).collect();
-    scan::prefetch(&seqs, &mut node.replica).unwrap();
+    prefetch(&seqs, &mut node.replica).unwrap();
     let mut read = 0;
     while let Some(work) = node.replica.poll_work() {
         if let Work::Disk(_, Op::Read { len, .. }) = work {
@@ -634,10 +643,10 @@ fn long_records_are_not_read_far_ahead() {
     assert!((200 << 10..=256 << 10).contains(&read), "{read} bytes");
 }
 
-/// Found by `process cluster`: a member that had installed a leader's state read 160 values of a MiB over and over, because
-/// what it needed at once never was in memory at once.
+/// Regression test: a member that had installed a Raft snapshot read 160 values of 1 MiB in an endless loop,
+/// because the values that it needed together never fitted in the cache together.
 #[test]
-fn values_that_do_not_fit_into_memory_together_are_brought_in_one_after_the_other() {
+fn values_that_exceed_the_cache_together_are_loaded_one_at_a_time() {
     const COUNT: usize = 80;
     let cold = |config: &mut engine::replica::Config| config.history.resident_bytes = 0;
     let mut node = Node::with(cold);
@@ -662,7 +671,7 @@ fn values_that_do_not_fit_into_memory_together_are_brought_in_one_after_the_othe
         ..Default::default()
     };
     let compare = vec![compare];
-    // Found by review: one that only reads began again with each value that it lacked.
+    // Regression test: a read-only transaction restarted from the beginning after every cache miss.
     let txn =
         pb::TxnRequest { compare: compare.clone(), success: vec![get_op("short")], ..Default::default() };
     let answer: pb::TxnResponse = node.call(client, TXN, &txn).unwrap();
@@ -690,12 +699,13 @@ fn values_that_do_not_fit_into_memory_together_are_brought_in_one_after_the_othe
     node.say(client, stream, &pb::WatchRequest { request_union: Some(create) });
     node.settle();
     let told: Vec<pb::WatchResponse> = node.messages(client, stream);
-    assert_eq!(told.iter().map(|told| told.events.len()).sum::<usize>(), COUNT);
+    assert_eq!(told.iter().map(|response| response.events.len()).sum::<usize>(), COUNT);
 }
 
-/// Found by review: what was moved needed more room than there was, and so no file was ever given back.
+/// Regression test: rewriting the live records needed more free space than the disk had, so no file was ever
+/// deleted.
 #[test]
-fn a_full_member_is_freed_by_delete_and_compaction() {
+fn delete_and_compaction_free_space_on_a_full_disk() {
     const KEYS: usize = 400;
     let mut node = Node::with(|config| {
         (config.history.segment_bytes, config.history.chunk_bytes) = (1 << 20, 64 << 10);

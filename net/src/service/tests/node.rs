@@ -1,4 +1,7 @@
-//! A member on a disk in memory, and clients that speak HTTP/2 bytes with it, on its own core or on another one.
+//! The test harness: one member on an in-memory disk, with a simulated clock and minimal HTTP/2 clients.
+//!
+//! The clients are served either by the replica thread's dispatcher or by that of a frontend thread. In both
+//! cases everything runs on the test's own thread.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -8,7 +11,7 @@ use std::time::{Duration, Instant};
 use engine::disk::mem::MemDisk;
 use engine::disk::{Disk, Op, Owner, Token};
 use engine::mvcc::scan::Budget;
-use engine::replica::view::Outpost;
+use engine::replica::view::{Backend, Outpost};
 use engine::replica::{self, Replica, Work, open};
 use prost::Message;
 
@@ -19,92 +22,99 @@ use crate::hpack::{Decoder, Encoder, FieldList};
 use crate::jwt::Jwt;
 use crate::service::{self, ConnId, Front, Line, Wanted, lookup};
 
-/// Output of a connection is never longer, however long the answer.
+/// Upper bound on a connection's output buffer, whatever the size of the response.
 const OUTPUT_LEN_MAX: usize = 512 << 10;
 
 thread_local! {
-    /// Whether the clients of this thread's nodes are on another core than the replica.
-    pub static ELSEWHERE: Cell<bool> = const { Cell::new(false) };
-    /// Whether its nodes sign their tokens.
+    /// Whether the nodes created by this test thread serve their clients from a frontend thread.
+    pub static ON_FRONTEND: Cell<bool> = const { Cell::new(false) };
+    /// Whether the nodes created by this test thread issue JWTs instead of simple tokens.
     pub static JWT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Tokens that everybody signs with the same secret.
+/// Returns a JWT configuration with a fixed secret, which all nodes share.
 fn shared_secret() -> Jwt {
     let read = |_: &str| Ok(b"secret".to_vec());
-    Jwt::open("sign-method=HS256,priv-key=x", |_| unreachable!("no time is given"), read).unwrap()
+    Jwt::open("sign-method=HS256,priv-key=x", |_| unreachable!("the options contain no TTL"), read).unwrap()
 }
 
-/// The member.
+/// A member under test, together with its clients. Clients are identified by their index.
 pub struct Node {
     pub replica: Replica,
-    /// Where the clients are.
-    pub front: Front,
-    home: Option<Home>,
+    /// The dispatcher that the clients are connected to.
+    pub dispatcher: Front,
+    /// Present only if the clients are on a frontend thread.
+    frontend: Option<Home>,
     disk: MemDisk,
     pub now: Instant,
     clients: Vec<Client>,
-    /// Whose disk operations do not complete, and those.
+    /// The component whose disk operations are blocked, and the operations that are waiting.
     held: (Option<Owner>, Vec<(Token, Op)>),
-    /// Longest output seen.
+    /// The largest output buffer seen so far, in bytes.
     pub output_len_max: usize,
     config: replica::Config,
 }
 
-/// The replica's core, where the clients are on another one.
+/// The additional state that is needed when the clients are on a frontend thread.
 struct Home {
-    front: Front,
-    outpost: Outpost,
+    /// The replica thread's dispatcher.
+    replica_dispatcher: Front,
+    /// The frontend thread's view of the store.
+    read_view: Outpost,
     ways: Vec<Way>,
 }
 
-/// A connection of the clients' core to it.
+/// An internal connection from the frontend thread to the replica thread.
 struct Way {
     line: Line,
     own: ConnId,
-    /// What the replica's core said and the other one did not take yet.
+    /// Bytes from the replica thread that the frontend thread has not consumed yet.
     unheard: Vec<u8>,
 }
 
 impl Home {
+    fn pin_view(&mut self) -> impl Backend {
+        self.read_view.visit()
+    }
+
     fn add_way(&mut self, now: Instant, clients: &mut Front) {
-        let own = self.front.accept(now, Wanted::Own);
+        let own = self.replica_dispatcher.accept(now, Wanted::Own);
         self.ways.push(Way { line: clients.pass_on(), own, unheard: Vec::new() });
     }
 }
 
-/// Does something with the clients' front, and with the member as it has it.
-macro_rules! with_front {
-    ($node:expr, |$front:ident, $backend:ident| $work:expr) => {{
-        let Node { replica, front: $front, home, .. } = $node;
-        match home {
+/// Evaluates an expression with the clients' dispatcher and its store: the replica, or the read view.
+macro_rules! with_dispatcher {
+    ($node:expr, |$dispatcher:ident, $store:ident| $work:expr) => {{
+        let Node { replica, dispatcher: $dispatcher, frontend, .. } = $node;
+        match frontend {
             None => {
-                let $backend = replica;
+                let $store = replica;
                 $work
             }
-            Some(home) => {
-                let $backend = &mut home.outpost.visit();
+            Some(frontend) => {
+                let $store = &mut frontend.pin_view();
                 $work
             }
         }
     }};
 }
 
-/// A connection, seen from the client.
+/// The client side of a connection.
 struct Client {
     conn: ConnId,
     encoder: Encoder,
     decoder: Decoder,
     next_stream: u32,
-    /// Bytes received and not parsed.
+    /// Bytes that have been received but not parsed yet.
     unread: Vec<u8>,
     streams: BTreeMap<u32, Stream>,
-    /// Grant as much window as is used up.
+    /// Whether the client replenishes the flow-control windows as it receives data.
     grants: bool,
     closed: bool,
 }
 
-/// A call, as far as it was answered.
+/// The response data and status that a call has received so far.
 #[derive(Debug, Default)]
 pub struct Stream {
     pub data: Vec<u8>,
@@ -112,7 +122,7 @@ pub struct Stream {
     pub message: String,
 }
 
-/// Status and its text.
+/// The gRPC status code and message of a failed call.
 pub type Failure = (u32, String);
 
 impl Node {
@@ -124,7 +134,7 @@ impl Node {
         Node::open(MemDisk::new(), 1 << 40, Instant::now(), change)
     }
 
-    /// Stops, and starts again with nothing in memory.
+    /// Stops the member gracefully and starts it again from its disk, with empty caches.
     pub fn restart(mut self, change: impl FnOnce(&mut replica::Config)) -> Node {
         self.replica.stop();
         while !self.replica.is_stopped() {
@@ -134,7 +144,8 @@ impl Node {
         Node::open(self.disk, 1 << 41, self.now, change)
     }
 
-    /// Opens the member again on what its disk has, as a driver does when a leader's state has come. Clients are gone.
+    /// Reopens the member from its disk without a graceful stop, as the server does after receiving a Raft
+    /// snapshot. All clients are disconnected.
     pub fn reopen(&mut self) {
         let (disk, config) = (std::mem::take(&mut self.disk), self.config.clone());
         *self = Node::open(disk, 1 << 42, self.now, |to| *to = config);
@@ -145,7 +156,7 @@ impl Node {
         change(&mut config);
         let mut replica = open::open(config.clone(), &mut disk, None, nonce, now).unwrap().replica;
         let grpc = grpc::Config { http: h2::Config::default(), message_len_max: 2 << 20, route: lookup };
-        let new_front = || {
+        let new_dispatcher = || {
             Front::new(service::Config {
                 grpc,
                 ops_max: 128,
@@ -160,21 +171,23 @@ impl Node {
                 jwt: JWT.get().then(|| Arc::new(shared_secret())),
             })
         };
-        let (mut front, (clients, held)) = (new_front(), (Vec::new(), Default::default()));
-        let home = ELSEWHERE.get().then(|| {
-            let outpost = replica.add_outpost().unwrap().expect("nothing is being applied");
-            let mut home = Home { front: new_front(), outpost, ways: Vec::new() };
-            home.add_way(now, &mut front);
-            home
+        let (mut dispatcher, (clients, held)) = (new_dispatcher(), (Vec::new(), Default::default()));
+        let frontend = ON_FRONTEND.get().then(|| {
+            let read_view = replica.add_outpost().unwrap().expect("no entry is being applied");
+            let mut frontend = Home { replica_dispatcher: new_dispatcher(), read_view, ways: Vec::new() };
+            frontend.add_way(now, &mut dispatcher);
+            frontend
         });
-        let mut node = Node { replica, front, home, disk, now, clients, held, output_len_max: 0, config };
+        let mut node =
+            Node { replica, dispatcher, frontend, disk, now, clients, held, output_len_max: 0, config };
         node.settle();
         node
     }
 
-    /// A new connection past its handshake. `window` is that of each of its streams.
+    /// Opens a connection and completes the handshake. `window` is the initial window of its streams, in
+    /// bytes.
     pub fn connect(&mut self, window: u32) -> usize {
-        let conn = self.front.accept(self.now, Wanted::Calls);
+        let conn = self.dispatcher.accept(self.now, Wanted::Calls);
         self.clients.push(Client {
             conn,
             encoder: Encoder::new(),
@@ -194,18 +207,18 @@ impl Node {
         client
     }
 
-    /// Bytes from a client.
+    /// Delivers bytes from a client to the dispatcher.
     fn feed(&mut self, client: usize, bytes: &[u8]) {
         let mut input = bytes;
         let conn = self.clients[client].conn;
         let now = self.now;
-        with_front!(self, |front, backend| front.handle_input(now, conn, &mut input, backend))
+        with_dispatcher!(self, |dispatcher, store| dispatcher.handle_input(now, conn, &mut input, store))
             .unwrap()
             .unwrap();
-        assert!(input.is_empty(), "{} bytes were not taken", input.len());
+        assert!(input.is_empty(), "the dispatcher left {} bytes unconsumed", input.len());
     }
 
-    /// Sends a request and returns its stream.
+    /// Starts a call with a single request message and returns its stream ID.
     pub fn send(&mut self, client: usize, path: &str, request: &impl Message) -> u32 {
         self.send_with(client, path, &[], request)
     }
@@ -222,7 +235,7 @@ impl Node {
         stream
     }
 
-    /// Begins a call and returns its stream.
+    /// Starts a call without sending a message and returns its stream ID.
     pub fn open_stream(&mut self, client: usize, path: &str, more: &[(&'static str, &str)]) -> u32 {
         let Client { encoder, next_stream, streams, .. } = &mut self.clients[client];
         let stream = *next_stream;
@@ -243,14 +256,16 @@ impl Node {
         stream
     }
 
-    /// Sends a message of a call, the last one if `ends`.
+    /// Sends a request message, which is the last one if `ends` is set.
     pub fn push(&mut self, client: usize, stream: u32, request: &impl Message, ends: bool) {
         let mut message = Vec::new();
-        grpc::frame::put(&mut message, false, |out| request.encode(out).expect("a vector grows"));
+        grpc::frame::put(&mut message, false, |out| {
+            request.encode(out).expect("encoding into a Vec cannot fail")
+        });
         self.push_body(client, stream, &message, ends);
     }
 
-    /// Sends a part of a call's body, the last one if `ends`, in as many frames as it needs.
+    /// Sends raw request bytes in as many DATA frames as necessary, and ends the request if `ends` is set.
     pub fn push_body(&mut self, client: usize, stream: u32, body: &[u8], ends: bool) {
         let mut parts = body.chunks(frame::PAYLOAD_LEN_MAX).peekable();
         while let Some(part) = parts.next() {
@@ -264,19 +279,19 @@ impl Node {
         }
     }
 
-    /// The next message of a call, which is not the last.
+    /// Sends a request message and keeps the request stream open.
     pub fn say(&mut self, client: usize, stream: u32, request: &impl Message) {
         self.push(client, stream, request, false);
     }
 
-    /// The end of a call's messages.
+    /// Ends the request stream of a call.
     pub fn half_close(&mut self, client: usize, stream: u32) {
         let mut out = Vec::new();
         frame::put(&mut out, kind::DATA, flag::END_STREAM, stream, &[]);
         self.feed(client, &out);
     }
 
-    /// The messages that came since the last look.
+    /// Removes and decodes the complete messages that a call has received.
     pub fn messages<M: Message + Default>(&mut self, client: usize, stream: u32) -> Vec<M> {
         let data = &mut self.stream(client, stream).data;
         let (mut found, mut at) = (Vec::new(), 0);
@@ -290,7 +305,7 @@ impl Node {
         found
     }
 
-    /// Begins `count` calls and sends `len` bytes of the message of each, which is longer.
+    /// Starts `count` calls and sends `len` bytes of each message, one byte less than its declared length.
     pub fn send_parts(&mut self, client: usize, path: &str, count: usize, len: usize) {
         let prefix = [&[0][..], &(len as u32 + 1).to_be_bytes()].concat();
         for _ in 0..count {
@@ -317,43 +332,43 @@ impl Node {
         }
     }
 
-    /// The front's name of a client.
+    /// Returns the dispatcher's ID for a client's connection.
     pub fn conn(&self, client: usize) -> ConnId {
         self.clients[client].conn
     }
 
-    /// What a connection holds beside idle streams.
+    /// Returns the bytes buffered for a client's connection, excluding the fixed cost of its streams.
     pub fn waiting_bytes(&mut self, client: usize) -> usize {
         let conn = self.clients[client].conn;
-        self.front.waiting_bytes(conn)
+        self.dispatcher.waiting_bytes(conn)
     }
 
-    /// Opens the window of a stream.
+    /// Increases the flow-control window of one stream.
     pub fn widen(&mut self, client: usize, stream: u32, bytes: u32) {
         let mut out = Vec::new();
         frame::put(&mut out, kind::WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes());
         self.feed(client, &out);
     }
 
-    /// Resets a call.
+    /// Cancels a call with `RST_STREAM`.
     pub fn cancel(&mut self, client: usize, stream: u32) {
         let mut out = Vec::new();
         frame::put(&mut out, kind::RST_STREAM, 0, stream, &8u32.to_be_bytes());
         self.feed(client, &out);
     }
 
-    /// Closes a connection.
+    /// Closes a client's connection.
     pub fn close(&mut self, client: usize) {
-        self.front.close(self.clients[client].conn);
+        self.dispatcher.close(self.clients[client].conn);
         self.clients[client].closed = true;
     }
 
-    /// Stops or resumes granting windows.
+    /// Sets whether a client replenishes its flow-control windows as it receives data.
     pub fn grant(&mut self, client: usize, grants: bool) {
         self.clients[client].grants = grants;
     }
 
-    /// Grants windows to the connection and one of its streams.
+    /// Increases the flow-control windows of the connection and of one of its streams.
     pub fn open_windows(&mut self, client: usize, stream: u32, bytes: u32) {
         let mut out = Vec::new();
         frame::put(&mut out, kind::WINDOW_UPDATE, 0, 0, &bytes.to_be_bytes());
@@ -361,12 +376,12 @@ impl Node {
         self.feed(client, &out);
     }
 
-    /// Lets the log's writes wait, or go on.
+    /// Blocks or unblocks the WAL's disk operations.
     pub fn hold_log(&mut self, hold: bool) {
         self.hold(hold.then_some(Owner::Log));
     }
 
-    /// Lets the disk operations of one owner wait, and all others go on.
+    /// Completes all blocked disk operations, and from now on blocks those of `owner`.
     pub fn hold(&mut self, owner: Option<Owner>) {
         for (token, op) in std::mem::take(&mut self.held.1) {
             let outcome = self.disk.run(op);
@@ -375,65 +390,75 @@ impl Node {
         self.held.0 = owner;
     }
 
-    /// Calls that the clients' core has passed on and waits for.
+    /// Returns the number of forwarded calls that are open on the replica thread.
     pub fn calls_elsewhere(&mut self) -> usize {
-        let home = self.home.as_mut().expect("the clients are on another core");
-        let ways = home.ways.iter();
-        ways.map(|way| home.front.conns.entry(way.own.0).expect("it is open").server.stream_count()).sum()
+        let frontend = self.frontend.as_mut().expect("the clients are on a frontend thread");
+        let ways = frontend.ways.iter();
+        ways.map(|way| {
+            frontend
+                .replica_dispatcher
+                .conns
+                .entry(way.own.0)
+                .expect("the channel is open")
+                .server
+                .stream_count()
+        })
+        .sum()
     }
 
-    /// Connections that the clients' core has with the replica's, and how many there were.
+    /// Returns the number of open channels to the replica thread, and the number opened in total.
     pub fn ways(&self) -> (usize, u64) {
-        let home = self.home.as_ref().expect("the clients are on another core");
-        let newest = home.ways.last().expect("there is always one");
-        (home.ways.len(), newest.line.0 + 1)
+        let frontend = self.frontend.as_ref().expect("the clients are on a frontend thread");
+        let newest = frontend.ways.last().expect("at least one channel is open");
+        (frontend.ways.len(), newest.line.0 + 1)
     }
 
-    /// From now on the disk takes no more than it has.
+    /// Limits the disk's capacity to its current usage, and returns that usage in bytes.
     pub fn fill_disk(&mut self) -> u64 {
         let bytes = self.disk_bytes();
         self.disk.set_capacity(Some(bytes));
         bytes
     }
 
-    /// Bytes of all files.
+    /// Returns the total size of all files in bytes.
     pub fn disk_bytes(&mut self) -> u64 {
         self.disk.list().unwrap().iter().map(|(_, len)| len).sum()
     }
 
-    /// Lets time pass.
+    /// Advances the simulated clock and runs the timers.
     pub fn wait(&mut self, time: Duration) {
         self.now += time;
         self.replica.handle_timeout(self.now);
         for client in self.clients.iter().filter(|client| !client.closed) {
-            self.front.handle_timeout(self.now, client.conn).unwrap();
+            self.dispatcher.handle_timeout(self.now, client.conn).unwrap();
         }
     }
 
-    /// Turns until nothing moves any more.
+    /// Runs event-loop iterations until there is no more progress.
     pub fn settle(&mut self) {
         while self.turn() {}
     }
 
-    /// One turn, as the server's loop takes it. False if nothing moved.
+    /// Runs one iteration in the same order as the server's event loop. Returns `false` if there was no
+    /// progress.
     pub fn turn(&mut self) -> bool {
-        let Node { replica, front, home, .. } = self;
-        let mut moved = front.has_slices();
-        let front = home.as_mut().map_or(front, |home| &mut home.front);
-        moved |= front.has_slices();
-        if let Some(due) = front.next_slice_at() {
+        let Node { replica, dispatcher, frontend, .. } = self;
+        let mut moved = dispatcher.has_slices();
+        let dispatcher = frontend.as_mut().map_or(dispatcher, |frontend| &mut frontend.replica_dispatcher);
+        moved |= dispatcher.has_slices();
+        if let Some(due) = dispatcher.next_slice_at() {
             (self.now, moved) = (self.now.max(due), true);
         }
-        replica.pin(front.oldest_pin(self.now));
+        replica.pin(dispatcher.oldest_pin(self.now));
         replica.turn(self.now).unwrap();
-        front.run_slices(self.now, Budget::SLICE, replica).unwrap();
-        front.run_watches(self.now, replica).unwrap();
+        dispatcher.run_slices(self.now, Budget::SLICE, replica).unwrap();
+        dispatcher.run_watches(self.now, replica).unwrap();
         while let Some(event) = replica.poll_event() {
-            front.on_event(self.now, event, replica).unwrap();
+            dispatcher.on_event(self.now, event, replica).unwrap();
             moved = true;
         }
-        while let Some(work) = front.poll_password() {
-            front.on_password(self.now, work.run(4, [7; 16]), replica).unwrap();
+        while let Some(work) = dispatcher.poll_password() {
+            dispatcher.on_password(self.now, work.run(4, [7; 16]), replica).unwrap();
             moved = true;
         }
         moved |= self.turn_elsewhere();
@@ -441,7 +466,7 @@ impl Node {
             moved |= self.work(work);
         }
         let mut dirty = Vec::new();
-        while let Some(conn) = self.front.poll_dirty() {
+        while let Some(conn) = self.dispatcher.poll_dirty() {
             dirty.push(conn);
         }
         for conn in dirty {
@@ -453,49 +478,55 @@ impl Node {
         moved || self.replica.has_more()
     }
 
-    /// A turn of the clients' core, if that is another one, and what both say to each other.
+    /// Runs one iteration of the frontend thread, if there is one, and copies the bytes of its channels in
+    /// both directions. Returns `false` if there was no progress.
     fn turn_elsewhere(&mut self) -> bool {
-        let Node { replica, front, home: Some(home), now, .. } = self else { return false };
+        let Node { replica, dispatcher, frontend: Some(frontend), now, .. } = self else { return false };
         let mut moved = false;
-        while home.front.poll_dirty().is_some() {}
-        for way in &mut home.ways {
+        while frontend.replica_dispatcher.poll_dirty().is_some() {}
+        for way in &mut frontend.ways {
             let mut room = usize::MAX;
-            let said = home.front.output(way.own, replica, &mut room).unwrap();
+            let said = frontend.replica_dispatcher.output(way.own, replica, &mut room).unwrap();
             let len = said.len();
             way.unheard.extend(said);
-            home.front.consume_output(*now, way.own, len);
+            frontend.replica_dispatcher.consume_output(*now, way.own, len);
             let mut input = &way.unheard[..];
-            front.hear_relay(*now, way.line, &mut input).unwrap();
+            dispatcher.hear_relay(*now, way.line, &mut input).unwrap();
             way.unheard = input.to_vec();
             moved |= len > 0;
         }
-        let mut visit = home.outpost.visit();
+        let mut visit = frontend.read_view.visit();
         while let Some(event) = visit.poll_event() {
-            front.on_event(*now, event, &mut visit).unwrap();
+            dispatcher.on_event(*now, event, &mut visit).unwrap();
             moved = true;
         }
-        front.run_slices(*now, Budget::SLICE, &mut visit).unwrap();
-        front.run_watches(*now, &mut visit).unwrap();
+        dispatcher.run_slices(*now, Budget::SLICE, &mut visit).unwrap();
+        dispatcher.run_watches(*now, &mut visit).unwrap();
         drop(visit);
-        home.outpost.settle(front.oldest_pin(*now));
-        for way in &home.ways {
-            let asked = front.relay_output(way.line).to_vec();
-            front.consume_relay_output(way.line, asked.len());
+        frontend.read_view.settle(dispatcher.oldest_pin(*now));
+        for way in &frontend.ways {
+            let asked = dispatcher.relay_output(way.line).to_vec();
+            dispatcher.consume_relay_output(way.line, asked.len());
             let mut input = &asked[..];
-            home.front.handle_input(*now, way.own, &mut input, replica).unwrap().unwrap();
-            assert!(input.is_empty(), "{} bytes of the other core were not taken", input.len());
+            frontend.replica_dispatcher.handle_input(*now, way.own, &mut input, replica).unwrap().unwrap();
+            assert!(input.is_empty(), "the replica thread left {} forwarded bytes unconsumed", input.len());
             moved |= !asked.is_empty();
         }
-        if front.wants_line() {
-            home.add_way(*now, front);
+        if dispatcher.wants_line() {
+            frontend.add_way(*now, dispatcher);
         }
-        while let Some(idle) = front.poll_idle_line() {
-            let place = home.ways.iter().position(|way| way.line == idle).expect("it was opened");
-            home.front.close(home.ways.remove(place).own);
+        while let Some(idle) = dispatcher.poll_idle_line() {
+            let index = frontend
+                .ways
+                .iter()
+                .position(|way| way.line == idle)
+                .expect("the idle channel was opened earlier");
+            frontend.replica_dispatcher.close(frontend.ways.remove(index).own);
         }
-        moved | home.outpost.has_asked() | home.outpost.has_events()
+        moved | frontend.read_view.has_asked() | frontend.read_view.has_events()
     }
 
+    /// Performs one piece of the replica's background work. Returns `true` if that counts as progress.
     fn work(&mut self, work: Work) -> bool {
         match work {
             Work::Disk(token, op) => {
@@ -514,22 +545,25 @@ impl Node {
                 self.replica.on_prefaulted(prefault.run().unwrap());
                 return false;
             }
-            Work::Populate(_) => unreachable!("nothing is mapped"),
+            Work::Populate(_) => unreachable!("the in-memory disk has no memory-mapped files"),
         }
         true
     }
 
-    /// Takes all that a connection has to send, and what comes of it.
+    /// Delivers a client's output and runs iterations until neither makes progress.
     pub fn rest(&mut self, client: usize) {
         while self.flush(client) || self.turn() {}
     }
 
-    /// Takes what a connection has to send. False if it had nothing.
+    /// Delivers a connection's output to its client, and feeds the client's replies back. Returns `false` if
+    /// there was no output.
     fn flush(&mut self, client: usize) -> bool {
         let (mut moved, mut room) = (false, usize::MAX);
         loop {
             let conn = self.clients[client].conn;
-            let output = with_front!(self, |front, backend| front.output(conn, backend, &mut room)).unwrap();
+            let output = with_dispatcher!(self, |dispatcher, store| dispatcher
+                .output(conn, store, &mut room))
+            .unwrap();
             let output = output.to_vec();
             let len = output.len();
             assert!(len <= OUTPUT_LEN_MAX, "{len} bytes of output");
@@ -539,20 +573,20 @@ impl Node {
             }
             moved = true;
             let reply = self.clients[client].receive(&output);
-            self.front.consume_output(self.now, conn, len);
+            self.dispatcher.consume_output(self.now, conn, len);
             self.feed(client, &reply);
         }
     }
 
-    /// What came back so far.
+    /// Returns the data and status that a call has received so far.
     pub fn stream(&mut self, client: usize, stream: u32) -> &mut Stream {
         self.clients[client].streams.get_mut(&stream).expect("the stream was opened")
     }
 
-    /// The answer of a call that is complete.
+    /// Removes a completed unary call and returns its result.
     pub fn answer<M: Message + Default>(&mut self, client: usize, stream: u32) -> Result<M, Failure> {
         let answer = self.clients[client].streams.remove(&stream).expect("the stream was opened");
-        match answer.status.expect("the call is answered") {
+        match answer.status.expect("the call has completed") {
             0 => {
                 let (prefix, message) = answer.data.split_at(5);
                 let len = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
@@ -563,7 +597,7 @@ impl Node {
         }
     }
 
-    /// A call and its answer.
+    /// Makes a unary call and returns its result.
     pub fn call<M: Message + Default>(
         &mut self,
         client: usize,
@@ -577,7 +611,7 @@ impl Node {
 }
 
 impl Client {
-    /// Reads frames; returns what the client says to them.
+    /// Parses the frames in `bytes` and returns the frames that the client sends in reply.
     fn receive(&mut self, bytes: &[u8]) -> Vec<u8> {
         self.unread.extend_from_slice(bytes);
         let unread = std::mem::take(&mut self.unread);

@@ -1,4 +1,4 @@
-//! Watch streams as a client sees them.
+//! Tests of the Watch service from a client's point of view.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use crate::pb::mvccpb::Event;
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// A client with one stream.
+/// A member and a client with one open watch stream. The request methods return the watch responses that
+/// follow.
 struct Watching {
     node: Node,
     client: usize,
@@ -81,7 +82,7 @@ fn revision_of(response: &pb::WatchResponse) -> i64 {
     response.header.as_ref().unwrap().revision
 }
 
-/// Kind, key, revision, value and previous value of each event.
+/// Formats the type, key, revision, value and previous value of each event.
 fn shown(events: &[Event]) -> Vec<String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let show = |event: &Event| {
@@ -94,7 +95,7 @@ fn shown(events: &[Event]) -> Vec<String> {
 }
 
 #[test]
-pub fn a_watcher_from_creation_to_cancellation() {
+pub fn watcher_receives_events_until_it_is_cancelled() {
     let mut watching = Watching::new();
     let told = watching.create(pb::WatchCreateRequest { prev_kv: true, ..range("a", "c") });
     let created = pb::WatchResponse { header: told[0].header, created: true, ..Default::default() };
@@ -116,34 +117,34 @@ pub fn a_watcher_from_creation_to_cancellation() {
     assert_eq!((told[0].canceled, told[0].watch_id, revision_of(&told[0])), (true, 0, 7));
     assert!(watching.cancel(0).is_empty() && watching.put("a", "").is_empty());
     let told = watching.create(key("a"));
-    assert_eq!((told[0].created, told[0].watch_id), (true, 1), "ids are not picked twice");
+    assert_eq!((told[0].created, told[0].watch_id), (true, 1), "watch IDs must not be reused");
 }
 
 #[test]
-pub fn refusals_keep_the_stream_open() {
+pub fn rejected_create_requests_keep_the_stream_open() {
     let mut watching = Watching::new();
-    let mut refused = |create, reason: &str| {
+    let mut assert_rejected = |create, reason: &str| {
         let told = watching.create(create);
         let response = &told[0];
         let seen = (response.watch_id, response.created, response.canceled, response.compact_revision);
         assert_eq!((seen, &*response.cancel_reason, told.len()), ((-1, true, true, 0), reason, 1));
     };
-    refused(range("b", "a"), "mvcc: watcher range is empty");
-    refused(range("b", "b"), "mvcc: watcher range is empty");
+    assert_rejected(range("b", "a"), "mvcc: watcher range is empty");
+    assert_rejected(range("b", "b"), "mvcc: watcher range is empty");
     let negative = pb::WatchCreateRequest { start_revision: -1, ..key("a") };
-    refused(negative, "etcdserver: mvcc: required revision has been compacted");
+    assert_rejected(negative, "etcdserver: mvcc: required revision has been compacted");
     let chosen = pb::WatchCreateRequest { watch_id: -7, ..key("a") };
     assert_eq!(watching.create(chosen.clone())[0].watch_id, -7);
     let told = watching.create(chosen);
     assert_eq!(told[0].cancel_reason, "mvcc: duplicate watch ID provided on the WatchStream");
-    // An empty key is the smallest one; with an open end that is every key.
+    // An empty key stands for the smallest key, so with an open range end this watches all keys.
     assert_eq!(watching.create(range("", "\0"))[0].watch_id, 0);
     assert_eq!(watching.put("x", "").len(), 1);
     assert_eq!(watching.put("a", "").len(), 2);
 }
 
 #[test]
-pub fn the_past_the_future_and_what_is_compacted() {
+pub fn watchers_handle_past_future_and_compacted_start_revisions() {
     let mut watching = Watching::new();
     for n in 2..8 {
         watching.put("a", &n.to_string());
@@ -160,17 +161,17 @@ pub fn the_past_the_future_and_what_is_compacted() {
     assert_eq!((over.canceled, over.created, over.compact_revision, over.watch_id), (true, false, 4, 1));
     assert_eq!((revision_of(over), &*over.cancel_reason), (0, ""));
     let chosen = pb::WatchCreateRequest { watch_id: 1, ..key("a") };
-    assert!(watching.create(chosen)[0].cancel_reason.contains("duplicate"), "the id is still in use");
-    assert_eq!(watching.progress().len(), 1, "what is over does not hold up the others");
+    assert!(watching.create(chosen)[0].cancel_reason.contains("duplicate"), "the ID must stay in use");
+    assert_eq!(watching.progress().len(), 1, "a compacted watcher must not block progress notifications");
     assert!(watching.cancel(1)[0].canceled && watching.cancel(1).is_empty());
     assert_eq!(watching.create(from(9))[0].watch_id, 2);
-    let ids = |told: &[pb::WatchResponse]| told.iter().map(|told| told.watch_id).collect::<Vec<_>>();
+    let ids = |told: &[pb::WatchResponse]| told.iter().map(|response| response.watch_id).collect::<Vec<_>>();
     assert_eq!(ids(&watching.put("a", "8")), [0]);
     assert_eq!(ids(&watching.put("a", "9")), [0, 2]);
 }
 
 #[test]
-pub fn history_comes_in_batches_of_a_thousand_revisions() {
+pub fn past_events_arrive_in_batches_of_a_thousand_revisions() {
     let mut watching = Watching::with(1 << 20);
     for n in 0..2501 {
         watching.put("a", &n.to_string());
@@ -179,12 +180,13 @@ pub fn history_comes_in_batches_of_a_thousand_revisions() {
     let seen: Vec<(usize, i64)> =
         told.iter().map(|response| (response.events.len(), revision_of(response))).collect();
     assert_eq!(seen, [(0, 2502), (1000, 2502), (1000, 2502), (501, 2502)]);
-    let revisions = told.iter().flat_map(|told| &told.events).map(|e| e.kv.as_ref().unwrap().mod_revision);
+    let revisions =
+        told.iter().flat_map(|response| &response.events).map(|e| e.kv.as_ref().unwrap().mod_revision);
     assert!(revisions.eq(2..2503));
 }
 
 #[test]
-pub fn filters_and_fragments() {
+pub fn filters_drop_events_and_large_responses_are_fragmented() {
     let mut watching = Watching::with(8 << 20);
     let filtered = |filters| pb::WatchCreateRequest { filters, ..key("a") };
     watching.create(filtered(vec![0]));
@@ -203,14 +205,14 @@ pub fn filters_and_fragments() {
     let told = watching.create(pb::WatchCreateRequest { fragment: true, ..create });
     let parts: Vec<(usize, bool, i64)> =
         told.iter().map(|part| (part.events.len(), part.fragment, part.watch_id)).collect();
-    // 2 MiB hold 136 events of 15 KiB and a little.
+    // A fragment of 2 MiB holds 136 events of slightly more than 15 KiB.
     assert_eq!(parts, [(0, false, 4), (136, true, 4), (136, true, 4), (28, false, 4)]);
 }
 
 #[test]
-pub fn progress_follows_the_events() {
+pub fn progress_is_reported_on_request_and_for_idle_watchers() {
     let mut watching = Watching::new();
-    assert!(watching.progress().is_empty(), "nobody watches");
+    assert!(watching.progress().is_empty(), "a stream without watchers gets no progress response");
     watching.create(pb::WatchCreateRequest { progress_notify: true, ..key("a") });
     let told = watching.progress();
     assert_eq!((told.len(), told[0].watch_id, revision_of(&told[0])), (1, -1, 1));
@@ -221,23 +223,23 @@ pub fn progress_follows_the_events() {
     assert!(told[0].events.is_empty() && !told[0].created);
     watching.put("a", "");
     watching.node.wait(Duration::from_secs(700));
-    assert!(watching.told().is_empty(), "the event was news");
+    assert!(watching.told().is_empty(), "a recent event replaces the progress notification");
     watching.create(pb::WatchCreateRequest { start_revision: 99, ..key("a") });
-    assert!(watching.progress().is_empty(), "one waits for the future");
+    assert!(watching.progress().is_empty(), "a watcher of a future revision suppresses progress");
 }
 
 #[test]
-pub fn a_half_closed_stream_goes_on() {
+pub fn half_closed_watch_stream_keeps_receiving_events() {
     let mut watching = Watching::new();
     watching.create(key("a"));
     watching.node.half_close(watching.client, watching.stream);
     assert_eq!(watching.put("a", "1").len(), 1);
     watching.node.cancel(watching.client, watching.stream);
-    assert_eq!(watching.node.front.watch_counts().0.streams, 0);
+    assert_eq!(watching.node.dispatcher.watch_counts().0.streams, 0);
 }
 
 #[test]
-pub fn a_client_that_does_not_read_costs_little_and_misses_nothing() {
+pub fn slow_watch_client_uses_bounded_memory_and_misses_no_event() {
     let mut watching = Watching::new();
     for _ in 0..3 {
         watching.create(range("a", "z"));
@@ -248,34 +250,35 @@ pub fn a_client_that_does_not_read_costs_little_and_misses_nothing() {
     for n in 0..20_000 {
         watching.node.call::<pb::PutResponse>(writer, PUT, &put("k", &n.to_string())).unwrap();
     }
-    let counts = watching.node.front.watch_counts().0;
+    let counts = watching.node.dispatcher.watch_counts().0;
     assert!(counts.behind == 3 && counts.queued <= 4096, "{counts:?}");
-    assert!(watching.node.front.oldest_pin(watching.node.now).unwrap().0 < 5000);
+    assert!(watching.node.dispatcher.oldest_pin(watching.node.now).unwrap().0 < 5000);
     watching.node.grant(watching.client, true);
     watching.node.open_windows(watching.client, watching.stream, 1 << 26);
     let told = watching.told();
     for id in 0..3 {
-        let events = told.iter().filter(|told| told.watch_id == id).flat_map(|told| &told.events);
+        let events =
+            told.iter().filter(|response| response.watch_id == id).flat_map(|response| &response.events);
         assert!(events.map(|event| event.kv.as_ref().unwrap().mod_revision).eq(2..20_002), "watcher {id}");
     }
-    let counts = watching.node.front.watch_counts().0;
+    let counts = watching.node.dispatcher.watch_counts().0;
     assert_eq!((counts.behind, counts.queued), (0, 0));
     watching.node.close(watching.client);
-    assert_eq!(watching.node.front.watch_counts().0.watchers, 0);
+    assert_eq!(watching.node.dispatcher.watch_counts().0.watchers, 0);
 }
 
 #[test]
-pub fn the_end_of_the_server_ends_the_stream() {
+pub fn shutdown_ends_watch_streams() {
     let mut watching = Watching::new();
     watching.create(key("a"));
     let now = watching.node.now;
-    watching.node.front.shutdown(now);
-    assert_eq!(watching.node.front.watch_counts().0.streams, 0);
+    watching.node.dispatcher.shutdown(now);
+    assert_eq!(watching.node.dispatcher.watch_counts().0.streams, 0);
 }
 
-/// Found by review: a client could have a server keep gigabytes of them.
+/// Regression test: a client could make the server hold gigabytes of watcher keys.
 #[test]
-fn keys_of_watchers_are_in_the_ledger() {
+fn watcher_keys_count_against_the_memory_limit() {
     const LEN: usize = 100_000;
     let mut watching = Watching::new();
     let held = |watching: &mut Watching| watching.node.waiting_bytes(watching.client);

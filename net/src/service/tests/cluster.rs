@@ -1,4 +1,4 @@
-//! Members that hear each other, without loss and in order.
+//! A test cluster whose members exchange peer messages in order and, by default, without loss.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use prost::Message;
 use super::WINDOW;
 use super::node::{Failure, Node};
 
-/// The members.
+/// Several members and the network between them.
 pub struct Group {
     pub nodes: Vec<Node>,
-    /// The member that hears nothing: what is said to it is lost.
+    /// The ID of a member whose incoming messages are dropped.
     pub deaf: Option<u64>,
 }
 
@@ -19,12 +19,12 @@ impl Group {
         Group { nodes, deaf: None }
     }
 
-    /// A client of one of them.
+    /// Connects a client to the member at index `node`.
     pub fn connect(&mut self, node: usize) -> usize {
         self.nodes[node].connect(WINDOW)
     }
 
-    /// Turns and messages until nothing moves any more.
+    /// Runs all members and delivers their messages until there is no more progress.
     pub fn settle(&mut self) {
         loop {
             self.nodes.iter_mut().for_each(Node::settle);
@@ -38,14 +38,14 @@ impl Group {
             for message in messages.into_iter().filter(|message| Some(message.to()) != self.deaf) {
                 let to = message.to();
                 if let Some(node) = self.nodes.iter_mut().find(|node| node.replica.member() == to) {
-                    // What is refused came late.
+                    // A message is rejected only if it is out of date, so the error can be ignored.
                     let _ = node.replica.step(node.now, message);
                 }
             }
         }
     }
 
-    /// A call and its answer.
+    /// Makes a unary call to the member at index `node` and returns its result.
     pub fn call<M: Message + Default>(
         &mut self,
         node: usize,
@@ -58,7 +58,7 @@ impl Group {
         self.nodes[node].answer(client, stream)
     }
 
-    /// Lets time pass.
+    /// Advances the simulated clock by `time` in steps of 100 ms, running the cluster after each step.
     pub fn wait(&mut self, time: Duration) {
         let step = Duration::from_millis(100);
         for _ in 0..time.as_millis() / step.as_millis() {

@@ -1,4 +1,4 @@
-//! Calls that pass the whole store: hashes, snapshots, and ranges that are answered in parts.
+//! Tests of the calls that can read the whole store: `HashKV`, `Snapshot` and `RangeStream`.
 
 use prost::Message;
 
@@ -17,7 +17,7 @@ fn filled(node: &mut Node, client: usize) {
     }
 }
 
-/// Messages of a stream of them.
+/// Decodes all messages that a stream has received.
 fn messages<M: Message + Default>(stream: &Stream) -> Vec<M> {
     let (mut rest, mut messages) = (&stream.data[..], Vec::new());
     while let Some((prefix, behind)) = rest.split_at_checked(5) {
@@ -30,7 +30,7 @@ fn messages<M: Message + Default>(stream: &Stream) -> Vec<M> {
 }
 
 #[test]
-pub fn hashes() {
+pub fn hash_kv_handles_current_past_and_compacted_revisions() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     let hash = |node: &mut Node, revision| {
@@ -48,7 +48,7 @@ pub fn hashes() {
     );
     let compact = pb::CompactionRequest { revision: 300, physical: false };
     let _: pb::CompactionResponse = node.call(client, COMPACT, &compact).unwrap();
-    // The compaction saw what there was.
+    // The hash that the compaction recorded equals the hash of that revision before the compaction.
     let kept = hash(&mut node, 300).unwrap();
     assert_eq!((kept.hash, kept.compact_revision, kept.hash_revision), (then.hash, -1, 300));
     assert_eq!(
@@ -60,12 +60,12 @@ pub fn hashes() {
 }
 
 #[test]
-pub fn a_snapshot_is_a_stream_of_pieces_and_a_hash() {
+pub fn snapshot_is_streamed_in_chunks_followed_by_a_digest() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     filled(&mut node, client);
     let stream = node.send(client, SNAPSHOT, &pb::SnapshotRequest {});
-    // What is written meanwhile is not in it, and waits for nothing.
+    // A concurrent write is not blocked by the snapshot and does not appear in it.
     let _: pb::PutResponse = node.call(client, PUT, &put("later", "")).unwrap();
     node.settle();
     let answer = node.stream(client, stream);
@@ -86,7 +86,7 @@ pub fn a_snapshot_is_a_stream_of_pieces_and_a_hash() {
 }
 
 #[test]
-pub fn a_range_in_parts_is_of_one_revision_and_follows_its_client() {
+pub fn range_stream_reads_one_revision_and_respects_flow_control() {
     let mut node = Node::new();
     let (client, other) = (node.connect(WINDOW), node.connect(WINDOW));
     filled(&mut node, client);
@@ -95,7 +95,7 @@ pub fn a_range_in_parts_is_of_one_revision_and_follows_its_client() {
     node.settle();
     let sent = node.stream(client, stream).data.len();
     assert!((1000..=WINDOW as usize).contains(&sent), "{sent} bytes");
-    // What changes meanwhile is not in it, and compacting it takes nothing away.
+    // Later changes do not appear in the response, and compacting them removes nothing from it.
     let delete = pb::DeleteRangeRequest { key: "key".into(), range_end: "kez".into(), prev_kv: false };
     let _: pb::DeleteRangeResponse = node.call(other, DELETE, &delete).unwrap();
     let compact = pb::CompactionRequest { revision: 602, physical: false };
@@ -109,7 +109,7 @@ pub fn a_range_in_parts_is_of_one_revision_and_follows_its_client() {
         .map(|part| part.range_response.unwrap())
         .collect();
     let sizes: Vec<usize> = parts.iter().map(|part| part.kvs.len()).collect();
-    // 20,000 bytes are wanted, a pair has a little more than 1,000.
+    // The target chunk size is 20,000 bytes, and each key-value pair has slightly more than 1,000.
     assert_eq!((sizes[0], sizes.iter().sum::<usize>(), sizes.len()), (10, 200, 20), "{sizes:?}");
     let keys: Vec<_> = parts.iter().flat_map(|part| &part.kvs).map(|kv| kv.key.clone()).collect();
     assert!(keys.is_sorted());
@@ -119,7 +119,7 @@ pub fn a_range_in_parts_is_of_one_revision_and_follows_its_client() {
 }
 
 #[test]
-pub fn a_range_in_parts_is_refused_what_it_cannot_do() {
+pub fn range_stream_rejects_unsupported_options() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     let mut refusal = |request: pb::RangeRequest| {
@@ -146,7 +146,7 @@ pub fn a_range_in_parts_is_refused_what_it_cannot_do() {
 }
 
 #[test]
-fn a_snapshot_follows_its_client_and_may_be_given_up() {
+fn snapshot_respects_flow_control_and_can_be_cancelled() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     filled(&mut node, client);
@@ -160,10 +160,10 @@ fn a_snapshot_follows_its_client_and_may_be_given_up() {
     let stream = node.send(client, SNAPSHOT, &pb::SnapshotRequest {});
     node.close(client);
     node.settle();
-    assert!(stream > 0 && node.front.answers.is_empty() && node.front.tasks.is_empty());
+    assert!(stream > 0 && node.dispatcher.answers.is_empty() && node.dispatcher.tasks.is_empty());
 }
 
-/// A request of `HashKV` with a field that nobody knows.
+/// A `HashKV` request with an unknown field, which makes the message large.
 #[derive(Clone, PartialEq, Message)]
 struct Padded {
     #[prost(int64, tag = "1")]
@@ -173,7 +173,7 @@ struct Padded {
 }
 
 #[test]
-fn the_message_of_a_request_that_waits_is_counted_and_goes_with_it() {
+fn held_request_counts_against_the_memory_limit_until_its_call_ends() {
     const LEN: usize = 100_000;
     let mut node = Node::new();
     let client = node.connect(WINDOW);
@@ -190,7 +190,9 @@ fn the_message_of_a_request_that_waits_is_counted_and_goes_with_it() {
         let stream = node.open_stream(client, HASH_KV, &[]);
         let mut message = Vec::new();
         let padded = Padded { revision, padding: vec![0; LEN] };
-        crate::grpc::frame::put(&mut message, false, |out| padded.encode(out).expect("a vector grows"));
+        crate::grpc::frame::put(&mut message, false, |out| {
+            padded.encode(out).expect("encoding into a Vec cannot fail")
+        });
         node.push_body(client, stream, &message, true);
         assert!(node.waiting_bytes(client) >= before + LEN, "{}", node.waiting_bytes(client));
         stream
@@ -201,8 +203,8 @@ fn the_message_of_a_request_that_waits_is_counted_and_goes_with_it() {
     assert_eq!(node.waiting_bytes(client), before);
     let stream = begin(&mut node, 5000);
     node.cancel(client, stream);
-    assert!(node.waiting_bytes(client) < before + LEN && node.front.held.is_empty());
+    assert!(node.waiting_bytes(client) < before + LEN && node.dispatcher.held.is_empty());
     node.settle();
     assert_eq!(node.waiting_bytes(client), before);
-    assert!(node.front.waiting.is_empty());
+    assert!(node.dispatcher.waiting.is_empty());
 }

@@ -1,0 +1,169 @@
+//! Counters that each dispatcher keeps for etcd's metrics: KV operations by kind, and calls by client API
+//! version.
+//!
+//! The counters are plain integers that belong to one thread. The server reads them and exports the metrics.
+
+use engine::response::{OpAnswer, Response, TxnAnswer};
+
+use crate::api::route::Kind;
+
+/// Counts of the KV operations that have been served.
+///
+/// They are counted as in etcd (`mvcc/metrics_txn.go`): operations inside a transaction are included, and the
+/// transaction itself counts only if it executed more than one operation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Operations {
+    /// Number of range operations.
+    pub ranges: u64,
+    /// Number of put operations.
+    pub puts: u64,
+    /// Number of delete operations.
+    pub deletes: u64,
+    /// Number of transactions that executed more than one operation.
+    pub txns: u64,
+}
+
+impl Operations {
+    /// Counts the operations that produced a response.
+    pub fn count(&mut self, answer: &Response) {
+        match answer {
+            Response::Range(_) => self.ranges += 1,
+            Response::Put(_) => self.puts += 1,
+            Response::DeleteRange(_) => self.deletes += 1,
+            Response::Txn(txn) => {
+                let before = self.sum();
+                self.count_ops(txn);
+                self.txns += u64::from(self.sum() - before > 1);
+            }
+            Response::Compact { .. }
+            | Response::Alarm { .. }
+            | Response::LeaseGrant { .. }
+            | Response::LeaseRevoke { .. }
+            | Response::LeaseCheckpoint { .. }
+            | Response::Members { .. }
+            | Response::Auth { .. } => {}
+        }
+    }
+
+    fn count_ops(&mut self, txn: &TxnAnswer) {
+        for op in &txn.ops {
+            match op {
+                OpAnswer::Range(_) => self.ranges += 1,
+                OpAnswer::Put(_) => self.puts += 1,
+                OpAnswer::DeleteRange(_) => self.deletes += 1,
+                OpAnswer::Txn(inner) => self.count_ops(inner),
+            }
+        }
+    }
+
+    fn sum(&self) -> u64 {
+        self.ranges + self.puts + self.deletes
+    }
+}
+
+/// Maximum number of versions that are counted separately. Clients choose the version string, so the number
+/// must be bounded.
+const ROWS_MAX: usize = 32;
+/// Maximum length in bytes of a version that is counted separately.
+const VERSION_LEN_MAX: usize = 32;
+
+/// etcd's label for clients that report no version.
+const UNKNOWN: &str = "unknown";
+/// Label for versions that exceed one of the limits.
+const OTHER: &str = "other";
+
+/// The number of calls from clients that report one API version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The reported version, or `unknown` or `other`.
+    pub version: String,
+    /// Number of unary calls.
+    pub unary: u64,
+    /// Number of calls that stream in either direction.
+    pub streams: u64,
+}
+
+/// Call counts by client API version, for etcd's metric `etcd_server_client_requests_total`.
+#[derive(Debug, Default)]
+pub struct Versions {
+    rows: Vec<Row>,
+    /// Index of the row that the previous call used. The next call usually has the same version.
+    last: usize,
+}
+
+impl Versions {
+    /// Counts one call. `version` is the client's `client-api-version` metadata, if it sent any.
+    pub fn count(&mut self, version: Option<&str>, kind: Kind) {
+        let version = version.unwrap_or(UNKNOWN);
+        if self.rows.get(self.last).is_none_or(|row| row.version != version) {
+            self.last = self.find(version);
+        }
+        let row = &mut self.rows[self.last];
+        match kind {
+            Kind::Unary => row.unary += 1,
+            Kind::ServerStream | Kind::BidiStream => row.streams += 1,
+        }
+    }
+
+    /// Returns one row per version, in the order in which the versions were first seen.
+    pub fn rows(&self) -> &[Row] {
+        &self.rows
+    }
+
+    /// Returns the index of the row that counts `version`, and adds the row if necessary.
+    fn find(&mut self, version: &str) -> usize {
+        let at = |rows: &[Row], version: &str| rows.iter().position(|row| row.version == version);
+        let is_new = at(&self.rows, version).is_none();
+        let has_room = version.len() <= VERSION_LEN_MAX && self.rows.len() < ROWS_MAX;
+        let version = if is_new && !has_room { OTHER } else { version };
+        at(&self.rows, version).unwrap_or_else(|| {
+            self.rows.push(Row { version: version.to_owned(), unary: 0, streams: 0 });
+            self.rows.len() - 1
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use engine::response::PutAnswer;
+    use engine::types::Revision;
+
+    #[test]
+    fn transaction_counts_its_operations_and_itself_only_if_it_has_several() {
+        let put = || PutAnswer { revision: Revision(2), prev: None };
+        let txn = |count: usize| {
+            let ops = (0..count).map(|_| OpAnswer::Put(put())).collect();
+            TxnAnswer { revision: Revision(2), succeeded: true, ops }
+        };
+        let check = |answer: Response, expected: (u64, u64)| {
+            let mut operations = Operations::default();
+            operations.count(&answer);
+            assert_eq!((operations.puts, operations.txns), expected, "{answer:?}");
+        };
+        check(Response::Put(put()), (1, 0));
+        check(Response::Txn(txn(0)), (0, 0));
+        check(Response::Txn(txn(1)), (1, 0));
+        check(Response::Txn(txn(3)), (3, 1));
+        let nested = TxnAnswer { ops: vec![OpAnswer::Txn(txn(2)), OpAnswer::Put(put())], ..txn(0) };
+        check(Response::Txn(nested), (3, 1));
+    }
+
+    #[test]
+    fn number_of_distinct_client_versions_is_bounded() {
+        let mut versions = Versions::default();
+        for _ in 0..2 {
+            versions.count(Some("3.6"), Kind::Unary);
+            versions.count(None, Kind::Unary);
+            versions.count(Some("3.6"), Kind::BidiStream);
+            versions.count(Some(&"x".repeat(VERSION_LEN_MAX + 1)), Kind::ServerStream);
+        }
+        let row = |version: &str, unary, streams| Row { version: version.to_owned(), unary, streams };
+        assert_eq!(versions.rows(), [row("3.6", 2, 2), row(UNKNOWN, 2, 0), row(OTHER, 0, 2)]);
+        for n in 0..2 * ROWS_MAX {
+            versions.count(Some(&n.to_string()), Kind::Unary);
+        }
+        assert_eq!(versions.rows().len(), ROWS_MAX);
+        assert_eq!(versions.rows().iter().map(|row| row.unary).sum::<u64>(), 4 + 2 * ROWS_MAX as u64);
+    }
+}
