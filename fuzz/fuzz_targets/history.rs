@@ -1,4 +1,4 @@
-//! See `fuzz/targets/src/history.rs`.
+//! The libFuzzer entry point for the `history` target, which is defined in `fuzz/targets/src/history.rs`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| targets::history::target(data));

@@ -1,17 +1,16 @@
-//! Membership changes, one member at a time (thesis §4.1), with the guards etcd puts around them.
+//! Membership changes, one member at a time (thesis §4.1), with the same restrictions as in etcd.
 //!
-//! A change is an ordinary log entry until it is *applied*; only then does the new configuration count.
-//! Guards:
-//! - at most one change is unapplied anywhere in the leader's log, so consecutive configurations share a
-//!   quorum member;
-//! - none is proposed before the leader has committed in its own term, which closes the hole found in the
-//!   published single-server algorithm in 2015;
-//! - nobody campaigns with a committed change still to be applied (`election.rs`).
+//! A change is an ordinary log entry, and the new configuration takes effect only when that entry is
+//! *applied*. Three rules keep this safe:
 //!
-//! Whether members are started, connected or wanted is the caller's question; raft asks what would break
-//! consensus.
-
-use std::fmt;
+//! - A leader proposes no change while another change in its log is unapplied. Consecutive configurations
+//!   therefore differ by one voter at most, and their majorities overlap.
+//! - A leader proposes no change before it has committed an entry in its own term. This fixes the flaw that
+//!   was found in the published single-server algorithm in 2015.
+//! - A member does not campaign while it has a committed change that it has not applied (see `election.rs`).
+//!
+//! This module rejects only changes that would break consensus. Checking whether members are started,
+//! connected or allowed to join is the caller's responsibility.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -20,68 +19,58 @@ use crate::propose::{ProposeError, Proposed};
 use crate::raft::Raft;
 use crate::types::{ConfState, EntryKind, LogIndex, MemberId};
 
-/// What a change does to the member it names.
+/// The operation that a [`ConfChange`] performs on its member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfChangeOp {
-    /// Gives it a vote: a new member, or a learner that is promoted.
+    /// Adds a new voter, or promotes a learner to a voter.
     AddVoter,
-    /// Lets it follow without a vote.
+    /// Adds a learner, which receives the log but does not count toward a quorum.
     AddLearner,
-    /// Takes it out.
+    /// Removes the member from the cluster.
     Remove,
-    /// Changes what is known about it, in `context` only; ordered with the others.
+    /// Leaves the configuration unchanged. The caller uses `context` to update the member's attributes in log
+    /// order with the other changes.
     Update,
 }
 
-/// A change of one member, the data of an [`EntryKind::ConfChange`] entry.
+/// A membership change that affects one member. It is stored as the data of an [`EntryKind::ConfChange`]
+/// entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfChange {
-    /// What happens.
+    /// The operation to perform.
     pub op: ConfChangeOp,
-    /// To whom.
+    /// The member to add, remove or update.
     pub member: MemberId,
-    /// The caller's own words about it (addresses, name); opaque here.
+    /// Caller-defined data about the member, such as its name and URLs. This crate does not interpret it.
     pub context: Bytes,
 }
 
-/// Bytes that are no [`ConfChange`]: the disk's or a peer's fault.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The error returned when bytes from the disk or from a peer are not a valid [`ConfChange`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed membership change: the data is too short or the operation is unknown")]
 pub struct MalformedConfChange;
 
-/// Why a change would break the cluster: the asker's fault.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why the leader rejected a requested membership change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfChangeRefusal {
-    /// The last voter cannot leave.
+    /// The change would remove the only voter.
+    #[error("the last voter cannot be removed")]
     LastVoter,
-    /// A voter does not become a learner; it leaves and comes back under a new identity.
+    /// The change would demote a voter to a learner. Remove the voter and add a learner with a new ID
+    /// instead.
+    #[error("a voter cannot become a learner; remove it and add a new learner instead")]
     AlreadyVoter,
-    /// The learner lacks more than a tenth of the leader's log (etcd's readiness rule).
+    /// The learner to be promoted has less than 90% of the leader's log (etcd's readiness rule).
+    #[error("the learner is not in sync with the leader; retry when it has caught up")]
     LearnerNotReady,
-    /// Member id zero means nobody.
+    /// The member ID is zero, which is reserved to mean "no member".
+    #[error("the member ID must not be zero")]
     ZeroId,
 }
 
-impl fmt::Display for MalformedConfChange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("malformed membership change")
-    }
-}
-
-impl std::error::Error for MalformedConfChange {}
-
-impl fmt::Display for ConfChangeRefusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::LastVoter => "the last voter cannot be removed",
-            Self::AlreadyVoter => "a voter cannot become a learner",
-            Self::LearnerNotReady => "the learner is not in sync with the leader",
-            Self::ZeroId => "member id zero",
-        })
-    }
-}
-
 impl ConfChange {
-    /// The entry data: op (1 byte), member (8 bytes, little-endian), context.
+    /// Encodes the change as entry data: the operation (1 byte), the member ID (8 bytes, little-endian), and
+    /// then the context.
     pub fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(9 + self.context.len());
         bytes.put_u8(match self.op {
@@ -95,7 +84,11 @@ impl ConfChange {
         bytes.freeze()
     }
 
-    /// Reads what [`encode`](Self::encode) wrote; `context` shares the bytes of `data`.
+    /// Decodes the output of [`encode`](Self::encode). The returned `context` shares its memory with `data`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`MalformedConfChange`] if `data` is shorter than 9 bytes or the operation is unknown.
     pub fn decode(data: &Bytes) -> Result<Self, MalformedConfChange> {
         let (&op, rest) = data.split_first().ok_or(MalformedConfChange)?;
         let member = rest.first_chunk().ok_or(MalformedConfChange)?;
@@ -111,8 +104,9 @@ impl ConfChange {
 }
 
 impl ConfState {
-    /// The members after `change`. Applying a change twice changes nothing, and the last voter stays whatever
-    /// is asked.
+    /// Returns the configuration that results from applying `change`.
+    ///
+    /// Applying the same change twice has no further effect. A change that would leave no voters is ignored.
     pub fn after(&self, change: &ConfChange) -> Self {
         let others = |ids: &[MemberId]| -> Vec<MemberId> {
             ids.iter().copied().filter(|&id| id != change.member).collect()
@@ -129,10 +123,14 @@ impl ConfState {
 }
 
 impl Raft {
-    /// Proposes `change` as one entry.
+    /// Proposes `change` as one log entry.
     ///
-    /// Errors: as [`propose`](Self::propose), and [`ProposeError::ConfChangePending`],
-    /// [`ProposeError::LeaderNotReady`] (retry later), [`ProposeError::Refused`] (never).
+    /// # Errors
+    ///
+    /// - Any error of [`propose`](Self::propose).
+    /// - [`ProposeError::ConfChangePending`] or [`ProposeError::LeaderNotReady`] if the leader cannot accept
+    ///   a change yet. The caller can retry later.
+    /// - [`ProposeError::InvalidConfChange`] if the change is not allowed in the current configuration.
     pub fn propose_conf_change(&mut self, change: &ConfChange) -> Result<Proposed, ProposeError> {
         self.check_proposal(self.config.apply_gap_max)?;
         if self.pending_conf_index > self.log.applied() {
@@ -148,24 +146,27 @@ impl Raft {
         Ok(Proposed { term: self.term, first: index, last: index })
     }
 
-    /// Whether a change could be proposed now: this member leads, knows what was committed before, and no other change is
-    /// under way.
+    /// Returns whether this member is ready for a membership change. That requires it to be the leader, to
+    /// have committed an entry in its term, and to have no leader transfer or other change in progress.
     pub fn takes_conf_changes(&self) -> bool {
         let settled = self.pending_conf_index <= self.log.applied();
         self.has_committed_in_term() && self.transfer.is_none() && settled
     }
 
-    /// Whether a member has nine tenths of what the leader itself has (etcd's `isLearnerReady`); `None` if there is no
-    /// such member, or this one does not lead.
+    /// Returns whether `member` has at least 90% of the leader's durable log (etcd's `isLearnerReady`).
+    ///
+    /// Returns `None` if this member is not the leader or `member` is not in the configuration.
     pub fn is_in_sync(&self, member: MemberId) -> Option<bool> {
         let is_known = self.is_leader() && self.conf.members().any(|known| known == member);
         is_known.then(|| member == self.config.id || self.is_caught_up(member))
     }
 
-    /// Makes `change`, which came out of [`poll_committed`](Self::poll_committed), the configuration.
+    /// Applies a change returned by [`poll_committed`](Self::poll_committed), and returns the new
+    /// configuration.
     ///
-    /// To be called before [`applied`](Self::applied) reports its entry; a change the caller finds void on
-    /// every member alike is simply not passed here. Repeating it after a restart changes nothing.
+    /// Call this before reporting the entry to [`applied`](Self::applied). To discard a committed change,
+    /// skip this call; every member must then make the same decision. Applying a change again after a restart
+    /// has no further effect.
     pub fn apply_conf_change(&mut self, change: &ConfChange) -> &ConfState {
         let conf = self.conf.after(change);
         if conf != self.conf {
@@ -175,7 +176,7 @@ impl Raft {
         &self.conf
     }
 
-    /// The configuration is `conf` from now on.
+    /// Replaces the configuration with `conf`. A leader that is no longer a voter steps down.
     pub(crate) fn switch_conf(&mut self, conf: ConfState) {
         self.conf = conf;
         self.sync_peers();
@@ -189,7 +190,8 @@ impl Raft {
             self.become_follower(self.term, None);
             return;
         }
-        // A smaller quorum may have been reached already; a new member wants its first message.
+        // The quorum may have shrunk enough to commit waiting entries. A new member starts in the probe state
+        // and needs its first `Append`.
         self.maybe_commit();
         let is_new = |(id, peer): (&MemberId, &Progress)| (peer.state == ProgressState::Probe).then_some(*id);
         let new: Vec<MemberId> = self.peers.iter().filter_map(is_new).collect();
@@ -199,7 +201,8 @@ impl Raft {
         self.advance_reads();
     }
 
-    /// One [`Progress`] for each other member: kept for those that stay, fresh for those that come.
+    /// Adds and removes [`Progress`] records so that there is one for every other member of the
+    /// configuration.
     pub(crate) fn sync_peers(&mut self) {
         let id = self.config.id;
         self.peers.retain(|peer, _| self.conf.is_voter(*peer) || self.conf.is_learner(*peer));
@@ -209,6 +212,7 @@ impl Raft {
         }
     }
 
+    /// Returns the reason why `change` is not allowed in the current configuration, if there is one.
     fn refusal(&self, change: &ConfChange) -> Option<ConfChangeRefusal> {
         let member = change.member;
         let is_voter = self.conf.is_voter(member);
@@ -223,7 +227,7 @@ impl Raft {
         }
     }
 
-    /// etcd's `isLearnerReady`: nine tenths of what the leader itself has.
+    /// Returns whether `learner` has at least 90% of the leader's durable log (etcd's `isLearnerReady`).
     fn is_caught_up(&self, learner: MemberId) -> bool {
         let learnt = self.peers.get(&learner).map_or(LogIndex(0), Progress::counted);
         learnt.0.saturating_mul(10) >= self.log.stable().0.saturating_mul(9)
@@ -243,35 +247,35 @@ mod tests {
         ConfState::new(ids(voters), ids(learners))
     }
 
-    fn applied(before: ConfState, op: ConfChangeOp, member: u64, expected: ConfState) {
+    fn applying_a_change(before: ConfState, op: ConfChangeOp, member: u64, expected: ConfState) {
         let change = change(op, member);
         let after = before.after(&change);
         assert_eq!(after, expected);
-        assert_eq!(after.after(&change), expected, "twice");
+        assert_eq!(after.after(&change), expected, "applying a change twice must have no further effect");
         assert!(after.is_well_formed());
     }
 
     use ConfChangeOp::*;
 
     cases! {
-        applied {
-            the_first_voter: (conf(&[], &[]), AddVoter, 1, conf(&[1], &[]));
-            another_voter: (conf(&[1, 3], &[]), AddVoter, 2, conf(&[1, 2, 3], &[]));
-            a_voter_again: (conf(&[1, 2], &[]), AddVoter, 2, conf(&[1, 2], &[]));
-            a_promotion: (conf(&[1], &[2]), AddVoter, 2, conf(&[1, 2], &[]));
-            a_learner: (conf(&[1], &[]), AddLearner, 2, conf(&[1], &[2]));
-            a_demotion: (conf(&[1, 2], &[]), AddLearner, 2, conf(&[1], &[2]));
-            a_demotion_of_the_last_voter: (conf(&[1], &[2]), AddLearner, 1, conf(&[1], &[2]));
-            a_voter_removed: (conf(&[1, 2], &[3]), Remove, 2, conf(&[1], &[3]));
-            a_learner_removed: (conf(&[1, 2], &[3]), Remove, 3, conf(&[1, 2], &[]));
-            the_last_voter_removed: (conf(&[1], &[3]), Remove, 1, conf(&[1], &[3]));
-            a_stranger_removed: (conf(&[1, 2], &[3]), Remove, 9, conf(&[1, 2], &[3]));
-            an_update: (conf(&[1, 2], &[3]), Update, 2, conf(&[1, 2], &[3]));
+        applying_a_change {
+            adds_the_first_voter: (conf(&[], &[]), AddVoter, 1, conf(&[1], &[]));
+            adds_another_voter: (conf(&[1, 3], &[]), AddVoter, 2, conf(&[1, 2, 3], &[]));
+            ignores_adding_an_existing_voter: (conf(&[1, 2], &[]), AddVoter, 2, conf(&[1, 2], &[]));
+            promotes_a_learner: (conf(&[1], &[2]), AddVoter, 2, conf(&[1, 2], &[]));
+            adds_a_learner: (conf(&[1], &[]), AddLearner, 2, conf(&[1], &[2]));
+            demotes_a_voter: (conf(&[1, 2], &[]), AddLearner, 2, conf(&[1], &[2]));
+            ignores_demoting_the_last_voter: (conf(&[1], &[2]), AddLearner, 1, conf(&[1], &[2]));
+            removes_a_voter: (conf(&[1, 2], &[3]), Remove, 2, conf(&[1], &[3]));
+            removes_a_learner: (conf(&[1, 2], &[3]), Remove, 3, conf(&[1, 2], &[]));
+            ignores_removing_the_last_voter: (conf(&[1], &[3]), Remove, 1, conf(&[1], &[3]));
+            ignores_removing_an_unknown_member: (conf(&[1, 2], &[3]), Remove, 9, conf(&[1, 2], &[3]));
+            keeps_the_members_on_update: (conf(&[1, 2], &[3]), Update, 2, conf(&[1, 2], &[3]));
         }
     }
 
     #[test]
-    fn survives_its_encoding() {
+    fn conf_change_round_trips_and_malformed_data_is_rejected() {
         for op in [AddVoter, AddLearner, Remove, Update] {
             let change = ConfChange { op, member: MemberId(77), context: Bytes::from_static(b"http://a:1") };
             assert_eq!(ConfChange::decode(&change.encode()), Ok(change));

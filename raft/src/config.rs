@@ -1,69 +1,75 @@
-//! Ticks and limits, checked once; a [`Config`] accepted by [`Raft`](crate::Raft) never changes.
+//! Timeouts and limits of a member. They are validated when a [`Raft`](crate::Raft) is created and never
+//! change afterwards.
 //!
-//! Defaults are etcd's where etcd has the knob (`server/etcdserver/raft.go`, `server.go`), and bounds on
-//! memory where it has none.
-
-use std::fmt;
+//! Where etcd has an equivalent setting (`server/etcdserver/raft.go`, `server.go`), the default is etcd's,
+//! with the exception described at [`Config::new`]. The other settings bound memory use.
 
 use crate::types::MemberId;
 
-/// How one member behaves.
+/// The settings of one Raft member.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This member. Not zero.
+    /// The ID of this member. It must not be zero.
     pub id: MemberId,
-    /// Seed of the election timeouts. Members should differ.
+    /// The seed for the randomized election timeouts. Each member should have a different seed.
     pub seed: u64,
-    /// Ticks (heartbeat intervals) without a leader before an election; drawn from `[n, 2n)` each time. At
-    /// least 2.
+    /// The minimum election timeout `n`, in ticks (heartbeat intervals). It must be at least 2.
+    ///
+    /// The actual timeout is drawn from `[n, 2n)` whenever the role or the term changes.
     pub election_ticks: u32,
-    /// Ask before disturbing: pre-vote (thesis §9.6).
+    /// Whether to run a pre-vote (thesis §9.6) before increasing the term, so that a member that cannot win
+    /// an election does not disrupt the cluster.
     pub pre_vote: bool,
-    /// A leader that hears no quorum for an election timeout steps down, and followers stay loyal to one they
-    /// hear.
+    /// Whether a leader steps down after an election timeout without responses from a quorum. This also
+    /// enables leader stickiness: a member that has an active leader ignores vote requests (thesis §4.2.3).
     pub check_quorum: bool,
-    /// Proposed and not yet committed, or not yet durable on the leader; refuse further proposals at this many bytes. One
-    /// entry is always admitted.
+    /// The limit on the bytes of entries that the leader has appended but that are not yet both committed and
+    /// durable on its own disk. It must not be zero.
+    ///
+    /// Proposals are rejected once the limit is reached. Below the limit, one more entry of any size is
+    /// accepted.
     pub uncommitted_bytes_max: u64,
-    /// Committed and not yet applied; refuse further proposals beyond this many entries (twice that for
-    /// critical ones). Entries are committed by the batch, so it must be more than all clients ask for at once.
+    /// The limit on the number of entries that are committed but not yet applied. Proposals are rejected
+    /// beyond this limit, and critical proposals beyond twice this limit.
+    ///
+    /// Entries are committed in batches, so the limit must exceed the number of writes that all clients
+    /// together can have in flight.
     pub apply_gap_max: u64,
-    /// Data bytes of one `Append` message; a larger entry travels alone.
+    /// The maximum size of the entries in one `Append` message, in bytes. A larger entry is sent in a message
+    /// of its own. The value must not be zero.
     pub append_bytes_max: u64,
-    /// Unanswered `Append` messages per follower.
+    /// The maximum number of unacknowledged `Append` messages per follower. It must not be zero.
     pub inflight_count_max: usize,
-    /// Bytes in unanswered `Append` messages per follower.
+    /// The limit on the bytes in unacknowledged `Append` messages per follower. One message may cross the
+    /// limit. The value must not be zero.
     pub inflight_bytes_max: u64,
-    /// Entries kept behind a compaction point for slow followers (etcd: catch-up entries).
+    /// The maximum number of entries before the compaction point that stay in memory for slow followers. etcd
+    /// calls these snapshot catch-up entries.
     pub kept_entries_max: u64,
-    /// Bytes of such entries.
+    /// The maximum total size of the entries retained under `kept_entries_max`, in bytes.
     pub kept_bytes_max: u64,
 }
 
-/// Why a [`Config`] is not valid: the caller's mistake.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why a [`Config`] is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// Member id zero means nobody.
+    /// The member ID is zero, which is reserved to mean "no member".
+    #[error("the member ID must not be zero")]
     ZeroId,
-    /// With fewer than two ticks every heartbeat would race an election.
+    /// `election_ticks` is less than 2, so every heartbeat would race with an election timeout.
+    #[error("the election timeout must be at least two heartbeat intervals")]
     ElectionTooShort,
-    /// A window or message limit of zero lets nothing through.
+    /// A limit on uncommitted bytes, message size or in-flight messages is zero, so no entry could be
+    /// replicated.
+    #[error("the limits on uncommitted bytes, message size and in-flight messages must not be zero")]
     ZeroLimit,
 }
 
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::ZeroId => "member id zero",
-            Self::ElectionTooShort => "election timeout below two heartbeat intervals",
-            Self::ZeroLimit => "a limit of zero lets nothing through",
-        })
-    }
-}
-
 impl Config {
-    /// etcd's behaviour for member `id`; but etcd refuses proposals at a gap of 5,000, which 10,000 clients with one write
-    /// each exceed as soon as a batch of theirs is committed.
+    /// Returns the default settings for member `id`, with `seed` for its election timeouts.
+    ///
+    /// The defaults follow etcd, except for `apply_gap_max`. etcd's value is 5,000, which 10,000 clients with
+    /// one write each exceed as soon as one batch of their writes is committed.
     pub fn new(id: MemberId, seed: u64) -> Self {
         Self {
             id,
@@ -101,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejects_what_cannot_work() {
+    fn invalid_settings_are_rejected() {
         let check = |change: fn(&mut Config), expected| {
             let mut config = Config::new(MemberId(1), 0);
             change(&mut config);

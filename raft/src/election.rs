@@ -1,11 +1,12 @@
-//! Who leads: timeouts, pre-vote, vote, loyalty to a live leader, quorum checks and transfer of leadership.
+//! Leader election: timeouts, pre-votes, votes, leader stickiness, quorum checks and leader transfer.
 //!
-//! Thesis §3.4 (election), §3.6.1 (only complete logs win), §3.10 (transfer), §4.2.3 and §9.6 (disruptive
-//! members). A vote, the refusal of one, and the request for one leave only when what they rest on is
-//! durable: a candidate that forgot entries it had claimed could otherwise win with votes given to the longer
-//! log.
-
-use std::fmt;
+//! The rules are in thesis §3.4 (elections), §3.6.1 (only an up-to-date log can win), §3.10 (leader
+//! transfer), and §4.2.3 and §9.6 (disruptive members). *Leader stickiness* means that a member ignores vote
+//! requests while it has an active leader.
+//!
+//! Vote requests and vote replies, including rejections, are sent only after the state that they depend on is
+//! durable. Otherwise a candidate could advertise entries, lose them in a crash, and still win with the votes
+//! that were granted to the longer log.
 
 use bytes::Bytes;
 
@@ -16,34 +17,27 @@ use crate::raft::{Raft, Role, Transfer};
 use crate::seeded::{self, Bug};
 use crate::types::{EntryKind, LogIndex, MemberId, Term};
 
-/// Why leadership cannot be handed over.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why a leader transfer could not be started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// Only the leader can.
+    /// This member is not the leader.
+    #[error("cannot transfer leadership: this member is not the leader")]
     NotLeader {
-        /// The leader, if known.
+        /// The current leader, if it is known.
         leader: Option<MemberId>,
     },
-    /// Unknown, or a learner.
+    /// The target is a learner or is not a member of the cluster.
+    #[error("cannot transfer leadership: the target is not a voter")]
     NotAVoter,
 }
 
-impl fmt::Display for TransferError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NotLeader { .. } => "not the leader",
-            Self::NotAVoter => "the target is not a voter",
-        })
-    }
-}
-
-impl std::error::Error for TransferError {}
-
 impl Raft {
-    /// Starts an election without waiting for the timeout; a single voter does so at start.
+    /// Starts an election without waiting for the election timeout. The only voter of a cluster calls this at
+    /// startup.
     ///
-    /// Not possible for leaders, learners and recovering members: ignored. While committed configuration
-    /// changes wait to be applied the election waits for them.
+    /// The call has no effect on a leader, a member that is not a voter, a recovering member, or a member
+    /// that is installing a snapshot. If a committed membership change has not been applied yet, the election
+    /// starts when it has been.
     pub fn campaign(&mut self) {
         self.campaign_wanted = false;
         if self.is_leader() || !self.is_promotable() {
@@ -58,10 +52,16 @@ impl Raft {
         }
     }
 
-    /// Hands leadership to `to`: proposals are refused until it has taken over or an election timeout has
-    /// passed.
+    /// Starts transferring leadership to the voter `to`.
     ///
-    /// Naming the leader itself is a success at once.
+    /// The leader rejects proposals until the target has become leader or an election timeout has passed. A
+    /// transfer to the leader itself succeeds immediately. A transfer to a different target replaces the one
+    /// in progress.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TransferError::NotLeader`] if this member is not the leader, and
+    /// [`TransferError::NotAVoter`] if `to` is not a voter.
     pub fn transfer(&mut self, to: MemberId) -> Result<(), TransferError> {
         if !self.is_leader() {
             return Err(TransferError::NotLeader { leader: self.leader });
@@ -80,20 +80,22 @@ impl Raft {
         Ok(())
     }
 
-    /// It was in vain. What came from followers meanwhile has waited for as long.
+    /// Abandons the leader transfer, and proposes the entries that followers forwarded while it was in
+    /// progress.
     pub(crate) fn end_transfer(&mut self) {
         for data in self.take_forwarded() {
-            // Refusals are silent, as ever.
+            // As with any forwarded proposal, a rejection is not reported to the follower.
             let _ = self.propose(data);
         }
     }
 
-    /// Ends the transfer, if there is one, and gives what waited for its end.
+    /// Clears the leader transfer, if there is one, and returns the forwarded proposals that it had queued.
     fn take_forwarded(&mut self) -> Vec<Vec<Bytes>> {
         self.transfer.take().map(|transfer| transfer.forwarded).unwrap_or_default()
     }
 
-    /// Lets `to` campaign if it is the transfer's target and has the whole log.
+    /// Tells `to` to start an election if it is the target of the leader transfer and has the whole log.
+    /// Returns whether `TimeoutNow` was sent.
     pub(crate) fn finish_transfer(&mut self, to: MemberId) -> bool {
         let is_target = self.transfer.as_ref().is_some_and(|transfer| transfer.to == to);
         let complete = self.peers.get(&to).is_some_and(|peer| peer.counted() == self.log.last_index());
@@ -103,12 +105,16 @@ impl Raft {
         is_target && complete
     }
 
-    /// The other end closed the connection to `peer`: its process has ended, as far as anybody can tell.
+    /// Reports that `peer` closed its connection, which usually means that its process has exited.
     ///
-    /// If it led, nobody waits a whole election timeout for it: loyalty to it is over, and the voters that are left stand for
-    /// election one after the other, two ticks apart. They all see the end of a process at once, and by chance two of them
-    /// would often split the votes, which takes an election timeout and more to overcome. A mistake is cheap, for whoever
-    /// still hears the leader refuses the pre-vote and nothing has changed (thesis §9.6); so without pre-votes this does nothing.
+    /// If `peer` is this member's leader, the member does not wait for a full election timeout. It ends
+    /// leader stickiness and shortens its timeout so that the remaining voters campaign in order of ID, two
+    /// ticks apart. All voters see the disconnect at the same moment, so with short random timeouts two of
+    /// them would often split the vote, which takes more than an election timeout to resolve.
+    ///
+    /// A false alarm is harmless, because members that still receive heartbeats do not grant the pre-vote,
+    /// and a pre-vote changes no state (thesis §9.6). For that reason the call has no effect if pre-vote is
+    /// disabled.
     pub fn suspect(&mut self, peer: MemberId) {
         if self.leader != Some(peer) || self.is_leader() || !self.config.pre_vote {
             return;
@@ -117,19 +123,22 @@ impl Raft {
         self.election_elapsed = self.election_elapsed.max(ticks);
         let is_before = |id: &&MemberId| **id < self.config.id && **id != peer;
         let rank = self.conf.voters.iter().filter(is_before).count() as u32;
-        // At least one whole tick, in which a leader that lives says so on its next connection.
+        // Wait at least one full tick, so that a leader that is still running can reconnect and send a
+        // heartbeat.
         self.election_timeout = self.election_elapsed + 2 + (2 * rank).min(ticks);
     }
 
+    /// Advances the election timer of a member that is not the leader, and campaigns when it expires.
     pub(crate) fn tick_election(&mut self) {
-        // Only a campaign that really starts resets this: a member that cannot campaign must not stay loyal
-        // for ever.
+        // Expiry alone does not reset the counter; an election has to start. Otherwise a member that cannot
+        // campaign would stay under leader stickiness forever.
         self.election_elapsed = self.election_elapsed.saturating_add(1);
         if self.election_elapsed >= self.election_timeout {
             self.campaign();
         }
     }
 
+    /// Advances the leader's timers for the quorum check and the leader transfer, and sends heartbeats.
     pub(crate) fn tick_leader(&mut self) {
         self.election_elapsed += 1;
         if self.election_elapsed >= self.config.election_ticks {
@@ -148,7 +157,7 @@ impl Raft {
         self.broadcast_heartbeat();
     }
 
-    /// Whether a majority was heard since this was last asked.
+    /// Returns whether a majority has responded since the previous check, and starts a new check interval.
     fn hears_quorum(&mut self) -> bool {
         let own = self.config.id;
         let heard = quorum::tally(&self.conf.voters, |id| {
@@ -160,7 +169,8 @@ impl Raft {
         heard == VoteResult::Won || seeded::is(Bug::LeadWithoutQuorum)
     }
 
-    /// A live leader is known, so whoever wants to replace it is ignored (thesis §4.2.3).
+    /// Returns whether leader stickiness applies: this member has had contact with its leader within the
+    /// minimum election timeout, and therefore ignores vote requests (thesis §4.2.3).
     pub(crate) fn is_loyal(&self) -> bool {
         self.config.check_quorum
             && self.leader.is_some()
@@ -168,6 +178,7 @@ impl Raft {
             && !seeded::is(Bug::IgnoreLoyalty)
     }
 
+    /// Returns whether this member is eligible to become leader.
     fn is_promotable(&self) -> bool {
         self.conf.is_voter(self.config.id) && self.recovering.is_none() && !self.log.is_installing()
     }
@@ -177,14 +188,14 @@ impl Raft {
         unapplied.any(|entry| entry.kind == EntryKind::ConfChange)
     }
 
-    /// `from` proves by its message that it leads our term.
+    /// Records `from` as the leader of the current term after receiving a message that only a leader sends.
     pub(crate) fn follow(&mut self, from: MemberId) {
         if self.role != Role::Follower {
             self.become_follower(self.term, Some(from));
         }
         assert!(
             self.leader.is_none_or(|leader| leader == from),
-            "term {} led by {from} and by {:?}",
+            "term {} has two leaders: {from} and {:?}",
             self.term,
             self.leader
         );
@@ -207,11 +218,13 @@ impl Raft {
         self.count_votes();
     }
 
+    /// Starts an election in the next term. `transfer` is true if the previous leader requested the election.
     fn become_candidate(&mut self, transfer: bool) {
         self.enter(self.term.next(), Role::Candidate, None);
         self.set_hard_state(self.term, Some(self.config.id));
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
-        // The own vote counts like any other: when it is durable.
+        // Like any other vote, the candidate's own vote counts only when it is durable. It is queued as a
+        // message to itself, which `persisted` passes to `handle_own_vote`.
         self.send_durable(self.config.id, self.vote_reply(true));
         for to in self.other_voters() {
             self.send_durable(to, Payload::Vote { last_index, last_term, transfer });
@@ -219,24 +232,26 @@ impl Raft {
     }
 
     fn become_leader(&mut self) {
-        assert_eq!(self.role, Role::Candidate, "leader without an election in term {}", self.term);
+        assert_eq!(self.role, Role::Candidate, "only a candidate can become leader (term {})", self.term);
         self.enter(self.term, Role::Leader, Some(self.config.id));
         self.forwards.begin_term();
         let next = self.log.last_index().next();
         for peer in self.peers.values_mut() {
             *peer = Progress::new(&self.config, next);
         }
-        // Any entry inherited may be a configuration change; assume so rather than read them all.
+        // Any inherited entry could be a membership change. Assume that the last one is, to avoid scanning
+        // the log.
         self.pending_conf_index = self.log.last_index();
         self.settled = self.log.commit().min(self.log.stable());
         let inherited = self.log.range(self.settled.next(), self.log.last_index());
         self.pending_bytes = inherited.map(crate::log::entry_bytes).sum();
-        // Earlier terms' entries commit only below one of the own term (thesis §3.6.2), so there must be one.
+        // Entries from earlier terms are committed only together with an entry from the current term (thesis
+        // §3.6.2), so the leader appends an empty one.
         self.append_entry(EntryKind::Normal, Bytes::new());
         self.after_append();
     }
 
-    /// The common part of every change of role.
+    /// Switches to `role` in `term`, clears the state of the previous role, and draws a new election timeout.
     fn enter(&mut self, term: Term, role: Role, leader: Option<MemberId>) {
         if term > self.term {
             self.set_hard_state(term, None);
@@ -253,6 +268,7 @@ impl Raft {
         self.election_timeout = self.config.election_ticks + self.random.below(self.config.election_ticks);
     }
 
+    /// Responds to a pre-vote request for `term` without changing this member's term or vote.
     pub(crate) fn handle_pre_vote(
         &mut self,
         from: MemberId,
@@ -294,10 +310,12 @@ impl Raft {
         Payload::VoteReply { granted, commit, commit_term }
     }
 
-    /// A voter knows `commit` to be committed, and so does this member, if its log agrees there.
+    /// Advances the commit index to the one in a vote reply, if this member's log has the same entry there.
     ///
-    /// Without this a group of two may stay without leader after a restart: the one that was removed knows
-    /// that and cannot campaign, the one that stays has forgotten and waits for its vote.
+    /// A cluster of two voters needs this after one of them is removed. If the remaining voter restarts and
+    /// has forgotten that the removal was committed, it waits for the vote of the removed member, which may
+    /// have the longer log. The removed member knows that it was removed and cannot campaign, so no leader
+    /// would ever be elected.
     pub(crate) fn learn_commit(&mut self, commit: LogIndex, commit_term: Term) {
         if self.is_leader() || !self.log.matches(commit, commit_term) || !self.commit_to(commit) {
             return;
@@ -313,6 +331,7 @@ impl Raft {
     }
 
     pub(crate) fn handle_pre_vote_reply(&mut self, from: MemberId, term: Term, granted: bool) {
+        // A granted pre-vote carries the requested term. A rejection carries the voter's own term.
         let asked = if granted { self.term.next() } else { self.term };
         if self.role == Role::PreCandidate && term == asked {
             self.record_vote(from, granted);
@@ -325,14 +344,14 @@ impl Raft {
         }
     }
 
-    /// The own vote of `message.term` is durable; the candidacy may be over by now.
+    /// Counts this member's vote for itself now that it is durable, unless that election is already over.
     pub(crate) fn handle_own_vote(&mut self, message: &Message) {
         if message.term == self.term {
             self.handle_vote_reply(self.config.id, true);
         }
     }
 
-    /// The first answer of a voter stands; others have no say.
+    /// Records a vote. Only the first reply from each voter counts, and replies from non-voters are ignored.
     fn record_vote(&mut self, from: MemberId, granted: bool) {
         if self.conf.is_voter(from) {
             self.votes.entry(from).or_insert(granted);
@@ -350,7 +369,8 @@ impl Raft {
         }
     }
 
-    /// The leader wants this member to take over: no pre-vote, and the others may forget their loyalty.
+    /// Starts an election at the leader's request. The election skips the pre-vote and overrides leader
+    /// stickiness on the other voters.
     pub(crate) fn handle_timeout_now(&mut self, from: MemberId) {
         if self.leader == Some(from) && self.is_promotable() && !self.has_unapplied_conf_change() {
             self.become_candidate(true);

@@ -1,15 +1,17 @@
-//! The sliding window of `Append` messages a follower has not answered yet.
+//! The sliding window of `Append` messages that a follower has not acknowledged yet.
 //!
-//! Bounded in messages and in bytes; acknowledgements are cumulative, so answering one frees all before it.
-//! Counterpart of etcd raft's `tracker/inflights.go`.
+//! The window limits both the number of messages and their total size. Acknowledgements are cumulative, so
+//! one acknowledgement also frees all earlier messages. This module corresponds to `tracker/inflights.go` in
+//! etcd's Raft library.
 
 use std::collections::VecDeque;
 
 use crate::types::LogIndex;
 
-/// Unanswered messages, oldest first, each by its last index and size.
+/// The unacknowledged `Append` messages to one follower.
 #[derive(Clone, Debug)]
 pub(crate) struct Inflights {
+    /// The last entry index and the size in bytes of each message, oldest first.
     sent: VecDeque<(LogIndex, u64)>,
     bytes: u64,
     count_max: usize,
@@ -21,7 +23,8 @@ impl Inflights {
         Self { sent: VecDeque::new(), bytes: 0, count_max, bytes_max }
     }
 
-    /// Whether nothing more may be sent before an answer. The byte bound may be passed by one message.
+    /// Returns whether the leader must wait for an acknowledgement before sending more entries. The last
+    /// message may exceed the byte limit.
     pub(crate) fn is_full(&self) -> bool {
         self.sent.len() >= self.count_max || self.bytes >= self.bytes_max
     }
@@ -30,17 +33,25 @@ impl Inflights {
         self.sent.len()
     }
 
-    /// Notes a message that ends at `last`.
+    /// Records a message of `bytes` bytes whose last entry is `last`. The window must not be full.
     pub(crate) fn add(&mut self, last: LogIndex, bytes: u64) {
-        assert!(!self.is_full(), "window of {} messages, {} bytes is full", self.sent.len(), self.bytes);
+        assert!(
+            !self.is_full(),
+            "the in-flight window is full ({} messages, {} bytes)",
+            self.sent.len(),
+            self.bytes
+        );
         if let Some(&(newest, _)) = self.sent.back() {
-            assert!(newest < last, "message ending at {last} after one ending at {newest}");
+            assert!(
+                newest < last,
+                "in-flight messages are out of order: one ending at {last} follows one ending at {newest}"
+            );
         }
         self.sent.push_back((last, bytes));
         self.bytes += bytes;
     }
 
-    /// Everything up to `index` is answered.
+    /// Removes the messages whose entries are all at or before `index`.
     pub(crate) fn free_to(&mut self, index: LogIndex) {
         while let Some(&(last, bytes)) = self.sent.front() {
             if last > index {
@@ -70,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn fills_by_count_or_by_bytes() {
+    fn window_is_full_at_the_count_limit_or_the_byte_limit() {
         assert!(!filled(&[1, 2, 3]).is_full());
         assert!(filled(&[1, 2, 3, 4]).is_full());
         let mut one_large = Inflights::new(4, 100);
@@ -79,11 +90,11 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_frees_everything_before_it() {
+    fn acknowledgement_frees_all_earlier_messages() {
         let check = |answered: u64, left: usize, bytes: u64| {
             let mut window = filled(&[3, 5, 9]);
             window.free_to(LogIndex(answered));
-            assert_eq!((window.len(), window.bytes), (left, bytes), "answered {answered}");
+            assert_eq!((window.len(), window.bytes), (left, bytes), "acknowledged up to {answered}");
         };
         check(2, 3, 90);
         check(3, 2, 60);
@@ -93,7 +104,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "is full")]
-    fn never_grows_beyond_its_bound() {
+    fn adding_to_a_full_window_panics() {
         filled(&[1, 2, 3, 4, 5]);
     }
 }

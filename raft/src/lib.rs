@@ -1,94 +1,129 @@
-//! Raft consensus (Ongaro's thesis) as a pure state machine: no clock, disk, socket, thread or randomness of
-//! its own.
+//! Raft consensus as a state machine that does no I/O.
 //!
-//! It decides the order of opaque entries and nothing else. The one user of this crate drives a [`Raft`]:
+//! This crate decides the order of opaque log entries among the members of a cluster. It follows Diego
+//! Ongaro's thesis, "Consensus: Bridging Theory and Practice" (2014); section numbers in the comments refer
+//! to that text. It has no clock, disk, socket or thread, and its random numbers come from a seed. The caller
+//! supplies events and carries out the resulting work, so the server and the simulator run the same code.
 //!
-//! 1. **In.** [`tick`](Raft::tick) per heartbeat interval, [`step`](Raft::step) per message,
-//!    [`propose`](Raft::propose) and [`read_index`](Raft::read_index) per batch of requests,
-//!    [`persisted`](Raft::persisted) and [`applied`](Raft::applied) per completion. Inputs never block and
-//!    never fail half way.
-//! 2. **Write.** [`poll_append`](Raft::poll_append) hands out everything that must become durable, as one
-//!    [`Append`] with a growing [`LogPosition`]. Write them in that order; several may be in flight; report
-//!    [`persisted(p)`](Raft::persisted) when *all* up to `p` are durable.
-//! 3. **Send.** [`poll_message`](Raft::poll_message) hands out only what may leave now. A leader's entries
-//!    leave while they are being written. Acknowledgements, votes, refusals and vote requests are held inside
-//!    until the write they rest on is reported durable; so the order of 2 and 3 does not matter.
-//! 4. **Apply.** [`poll_committed`](Raft::poll_committed) hands out committed entries, consecutive and once
-//!    each, also while earlier ones are being applied, and possibly before this member's own disk has them:
-//!    state built from them may reach disk only after the log has. A configuration change found among them
-//!    goes to [`apply_conf_change`](Raft::apply_conf_change); then [`applied`](Raft::applied) reports
-//!    progress.
-//! 5. **Read.** [`poll_read`](Raft::poll_read) confirms rounds of reads: serve them once the index is
-//!    applied.
-//! 6. **Forget.** [`compact`](Raft::compact) drops entries held in memory; a follower that still needs them
-//!    shows up in [`poll_snapshot_request`](Raft::poll_snapshot_request).
+//! # Driving a member
 //!
-//! Poll every output after every input, until `None`. All bounds are in [`Config`]; a proposal beyond them is
-//! refused with [`ProposeError::TooManyRequests`], and no input makes an output grow without one.
+//! Create a [`Raft`] with [`Raft::bootstrap`] for a new cluster, or with [`Raft::new`] after a restart or to
+//! join an existing cluster. After every input, poll each output until it returns `None`.
 //!
-//! **A crash** at any point is survived if [`Restored`] then holds at least what was reported persisted. What
-//! a peer or a disk says is checked and answered with an error; what breaks Raft's own invariants is an
-//! assertion that names the values: stopping is better than a wrong answer.
+//! 1. **Provide input.** Call [`tick`](Raft::tick) once per heartbeat interval, [`step`](Raft::step) for each
+//!    incoming message, and [`propose`](Raft::propose) or [`read_index`](Raft::read_index) for each batch of
+//!    requests. These calls never block, and a call that fails has no partial effect.
+//! 2. **Write.** [`poll_append`](Raft::poll_append) returns everything that must become durable as one
+//!    [`Append`] with an increasing [`LogPosition`]. Write them in that order; several may be in flight. Call
+//!    [`persisted(p)`](Raft::persisted) when *all* writes up to `p` are durable.
+//! 3. **Send.** [`poll_message`](Raft::poll_message) returns only messages that are safe to send now. A
+//!    leader sends entries while it is still writing them. Acknowledgements, rejections, votes and vote
+//!    requests are held until the write that they depend on is durable, so steps 2 and 3 can run in either
+//!    order.
+//! 4. **Apply.** [`poll_committed`](Raft::poll_committed) returns each committed entry once, in order, even
+//!    while earlier entries are still being applied. An entry can be committed before it is durable on this
+//!    member, so state derived from it must not reach the disk before the entry does. Pass membership changes
+//!    to [`apply_conf_change`](Raft::apply_conf_change), then report progress with
+//!    [`applied`](Raft::applied).
+//! 5. **Read.** [`poll_read`](Raft::poll_read) confirms batches of linearizable reads. Serve them once the
+//!    returned index has been applied.
+//! 6. **Compact.** [`compact`](Raft::compact) discards applied entries from memory. A follower that still
+//!    needs them is reported by [`poll_snapshot_request`](Raft::poll_snapshot_request).
 //!
-//! The files, as data passes through them:
+//! [`Config`] holds the limits on memory use. A proposal that exceeds them is rejected with
+//! [`ProposeError::TooManyRequests`], and no input makes an output grow without a bound.
+//!
+//! # Failures
+//!
+//! A member survives a crash at any point, provided that [`Restored`] then contains at least the writes that
+//! were reported as persisted. If the disk has lost some of them, the member restarts in a *recovering* state
+//! in which it does not count toward a quorum; see [`Restored::recovering`].
+//!
+//! Data from a peer or from the disk is validated, and invalid data results in an error. A violation of
+//! Raft's own invariants causes a panic that prints the values, because stopping is safer than an incorrect
+//! result.
+//!
+//! # Example
+//!
+//! A single voter elects itself and commits a proposal:
+//!
+//! ```
+//! use bytes::Bytes;
+//! use raft::{ConfChange, Config, EntryKind, MemberId, Raft};
+//!
+//! /// Completes all writes, applies all committed entries, and returns the commands among them.
+//! fn drive(raft: &mut Raft) -> Vec<Bytes> {
+//!     let mut commands = Vec::new();
+//!     loop {
+//!         if let Some(write) = raft.poll_append() {
+//!             // A real caller first makes `write` durable, and also sends messages to its peers.
+//!             raft.persisted(write.position);
+//!         } else if let Some(entries) = raft.poll_committed(u64::MAX) {
+//!             for entry in entries {
+//!                 if entry.kind == EntryKind::ConfChange {
+//!                     raft.apply_conf_change(&ConfChange::decode(&entry.data).unwrap());
+//!                 } else if !entry.data.is_empty() {
+//!                     commands.push(entry.data);
+//!                 }
+//!                 raft.applied(entry.index);
+//!             }
+//!         } else {
+//!             return commands;
+//!         }
+//!     }
+//! }
+//!
+//! let id = MemberId(1);
+//! let mut raft = Raft::bootstrap(Config::new(id, 42), [(id, Bytes::new())])?;
+//!
+//! // The member becomes leader once its vote for itself is durable.
+//! raft.campaign();
+//! drive(&mut raft);
+//! assert!(raft.is_leader());
+//!
+//! let proposed = raft.propose([Bytes::from("put a 1")])?;
+//! assert_eq!(drive(&mut raft), [Bytes::from("put a 1")]);
+//! assert_eq!(raft.commit_index(), proposed.last);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Source layout
+//!
+//! | Modules | Contents |
+//! |---|---|
+//! | `types`, `message` | terms, indexes, entries, and the messages between members |
+//! | `config`, `restore` | the settings and the stored state from which a member starts |
+//! | `raft`, `step` | the [`Raft`] type, and the dispatch of incoming messages |
+//! | `election`, `propose`, `replicate`, `confchange`, `read_index` | the protocol rules |
+//! | `log`, `progress`, `inflights`, `quorum`, `random` | the data structures that the rules use |
+//! | `outbox`, `status` | pending outputs, and diagnostics |
+//! | [`seeded`] | deliberate bugs for testing the simulator |
+//! | `cases` | a macro for table-driven tests |
 
 #![forbid(unsafe_code)]
 
-// Tables of tests whose rows have names.
-#[cfg(test)]
-#[macro_use]
-#[path = "../tests/harness/cases.rs"]
+#[cfg_attr(test, macro_use)]
 mod cases;
 
-// The words: terms, indexes, positions, entries, and every message between members.
-mod types;
-
-mod message;
-
-// What a member starts from, checked once: limits, and what its disk held.
-mod config;
-
-mod restore;
-
-// The member: its state, its completions and outputs.
-mod raft;
-
-// A message arrives: whose term is newer, and which rule does it meet?
-mod step;
-
-// The rules: who leads,
-mod election;
-
-// what the leader admits,
-mod propose;
-
-// how the others come to hold it and when it counts,
-mod replicate;
-
-// who the others are,
 mod confchange;
-
-// and what a read must see.
-mod read_index;
-
-// What the rules keep their knowledge in: the log, each follower's progress and window, majorities, chance.
-mod log;
-
-mod progress;
-
+mod config;
+mod election;
 mod inflights;
-
-mod quorum;
-
-mod random;
-
-// What comes out: writes, messages held until a write is durable, and a picture for people.
+mod log;
+mod message;
 mod outbox;
-
-mod status;
-
-// Mistakes that the simulator must find.
+mod progress;
+mod propose;
+mod quorum;
+mod raft;
+mod random;
+mod read_index;
+mod replicate;
+mod restore;
 pub mod seeded;
+mod status;
+mod step;
+mod types;
 
 pub use crate::confchange::{ConfChange, ConfChangeOp, ConfChangeRefusal, MalformedConfChange};
 pub use crate::config::{Config, ConfigError};

@@ -1,5 +1,5 @@
-//! The in-memory log: entries not yet compacted, and how far each of writing, committing and applying has
-//! come.
+//! The in-memory Raft log. It holds the entries that have not been compacted, and tracks which of them are
+//! durable, committed and applied.
 //!
 //! ```text
 //!   boundary   first                                                      last
@@ -7,15 +7,19 @@
 //!   ---o---------[====================================================------]
 //!                   applied <= applying <= commit <= last     stable <= last
 //! ```
-//! - `boundary` is the (index, term) just before the first entry kept: enough for the consistency check
-//!   (thesis §5.1).
-//! - `stable` is durable on this member *as this log now reads*. It is independent of `commit`: other members
-//!   may have committed an entry that is still being written here (thesis §10.2.1).
-//! - Entries handed to the writer and not known durable are remembered per write position, so a truncation
-//!   simply shortens what those writes can still prove.
+//! - `boundary` is the index and term of the entry just before the first one in memory. That is enough for
+//!   the consistency check on `Append` messages (thesis §5.1).
+//! - `stable` is the last index up to which the current contents of the log are durable on this member. It is
+//!   independent of `commit`, because the other members can commit an entry that this member is still writing
+//!   (thesis §10.2.1).
+//! - `applying` is the last entry that was returned to the caller for applying, and `applied` is the last one
+//!   that the caller has reported as applied.
 //!
-//! No IO: whatever this drops is still in the written log until the driver recycles it. Counterpart of etcd
-//! raft's `log.go` and `log_unstable.go`.
+//! The log records the last entry of each write in flight. A truncation lowers those records, so the
+//! completion of an old write cannot mark a replacement entry as durable.
+//!
+//! This module does no I/O. Compacted entries remain in the WAL until the caller deletes them there. It
+//! corresponds to `log.go` and `log_unstable.go` in etcd's Raft library.
 
 use std::collections::VecDeque;
 
@@ -24,7 +28,7 @@ use bytes::Bytes;
 use crate::seeded::{self, Bug};
 use crate::types::{Entry, EntryKind, LogIndex, LogPosition, Term};
 
-/// The log of one member.
+/// The log of one member. The module documentation describes the indexes.
 #[derive(Debug)]
 pub(crate) struct RaftLog {
     boundary: (LogIndex, Term),
@@ -36,7 +40,7 @@ pub(crate) struct RaftLog {
     applied: LogIndex,
 }
 
-/// A write in flight: once `position` is durable, so is every entry up to `last`.
+/// A write in flight. When `position` is durable, every entry up to `last` is durable.
 #[derive(Debug)]
 struct Write {
     position: LogPosition,
@@ -44,7 +48,8 @@ struct Write {
 }
 
 impl RaftLog {
-    /// A log read back from disk, all of it durable. The caller has validated the relations asserted here.
+    /// Creates a log from entries that were read from disk and are therefore durable. The caller must have
+    /// checked that `boundary <= applied <= commit <= last`.
     pub(crate) fn new(
         boundary: (LogIndex, Term),
         entries: Vec<Entry>,
@@ -85,16 +90,17 @@ impl RaftLog {
         self.commit
     }
 
-    /// The last committed entry and its term.
+    /// Returns the index and term of the last committed entry.
     pub(crate) fn commit_point(&self) -> (LogIndex, Term) {
-        (self.commit, self.term(self.commit).expect("compaction stays behind commit"))
+        (self.commit, self.term(self.commit).expect("compaction never passes the commit index"))
     }
 
     pub(crate) fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    /// The term at `index`; `None` if it was compacted away or does not exist yet.
+    /// Returns the term of the entry at `index`, or `None` if the index is before the boundary or after the
+    /// last entry.
     pub(crate) fn term(&self, index: LogIndex) -> Option<Term> {
         if index == self.boundary.0 {
             Some(self.boundary.1)
@@ -107,19 +113,21 @@ impl RaftLog {
         self.term(index) == Some(term)
     }
 
-    /// Whether a log ending in `(last_index, last_term)` is at least as complete as this one (thesis §3.6.1).
+    /// Returns whether a candidate's log that ends at `last_index` and `last_term` is at least as up to date
+    /// as this log (thesis §3.6.1).
     pub(crate) fn is_covered_by(&self, last_index: LogIndex, last_term: Term) -> bool {
         (last_term, last_index) >= (self.last_term(), self.last_index())
     }
 
-    /// Entries `[from, to]` that are in memory.
+    /// Returns the entries in the inclusive range `[from, to]` that are in memory.
     pub(crate) fn range(&self, from: LogIndex, to: LogIndex) -> impl Iterator<Item = &Entry> {
         let skip = from.0.saturating_sub(self.first_index().0) as usize;
         let end = to.since(self.boundary.0) as usize;
         self.entries.range(skip.min(end).min(self.entries.len())..end.min(self.entries.len()))
     }
 
-    /// Entries from `from` up to `to`, at most `bytes_max` of data but always at least one.
+    /// Returns the entries in `[from, to]`, stopping before their size exceeds `bytes_max`. The first entry
+    /// is included regardless of its size.
     pub(crate) fn batch(&self, from: LogIndex, to: LogIndex, bytes_max: u64) -> Vec<Entry> {
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
@@ -130,21 +138,29 @@ impl RaftLog {
         self.range(from, to).take_while(fits).cloned().collect()
     }
 
-    /// Adds one entry behind the last and returns it.
+    /// Appends one entry and returns it.
     pub(crate) fn push(&mut self, term: Term, kind: EntryKind, data: Bytes) -> &Entry {
-        debug_assert!(term >= self.last_term(), "entry of term {term} after term {}", self.last_term());
+        debug_assert!(
+            term >= self.last_term(),
+            "cannot append an entry of term {term} after term {}",
+            self.last_term()
+        );
         let index = self.last_index().next();
         self.entries.push_back(Entry { term, index, kind, data });
-        self.entries.back().expect("just pushed")
+        self.entries.back().expect("an entry was just appended")
     }
 
-    /// The first of `entries` that this log lacks or holds with another term; `None` if it has them all.
+    /// Returns the offset in `entries` of the first entry that this log lacks or has with a different term,
+    /// or `None` if the log has all of them.
     pub(crate) fn find_conflict(&self, entries: &[Entry]) -> Option<usize> {
         entries.iter().position(|entry| !self.matches(entry.index, entry.term))
     }
 
-    /// The greatest index `<= index` whose term is `<= term`: entries above cannot match a log that has
-    /// `term` at `index`. The term is `None` where the log no longer knows it.
+    /// Returns the greatest index at or before `index` whose term is at most `term`, and the term at that
+    /// index.
+    ///
+    /// Later entries cannot match a log that has `term` at `index`, so the leader can skip them when it
+    /// searches for the last common entry. The returned term is `None` if the index is outside this log.
     pub(crate) fn find_conflict_by_term(&self, index: LogIndex, term: Term) -> (LogIndex, Option<Term>) {
         let mut index = index;
         while index > self.boundary.0 {
@@ -156,9 +172,9 @@ impl RaftLog {
         (index, self.term(index))
     }
 
-    /// Drops `from` and everything after it. What writes in flight prove shrinks with the log.
+    /// Removes the entry at `from` and all later entries. The writes in flight no longer cover those indexes.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
-        assert!(from > self.commit, "truncation at {from} of entries committed up to {}", self.commit);
+        assert!(from > self.commit, "cannot truncate at {from}: entries up to {} are committed", self.commit);
         self.entries.truncate(from.prev().since(self.boundary.0) as usize);
         self.stable = self.stable.min(from.prev());
         for write in &mut self.writes {
@@ -166,21 +182,25 @@ impl RaftLog {
         }
     }
 
-    /// The entries up to the last one are part of the write at `position`.
+    /// Records that the write at `position` covers the log up to its current last entry.
     pub(crate) fn written_at(&mut self, position: LogPosition) {
         let last = self.last_index();
         match self.writes.back_mut() {
             Some(write) if write.position == position => write.last = last,
             newest => {
                 if let Some(newest) = newest {
-                    assert!(newest.position < position, "write {position} after write {}", newest.position);
+                    assert!(
+                        newest.position < position,
+                        "write {position} is out of order after write {}",
+                        newest.position
+                    );
                 }
                 self.writes.push_back(Write { position, last });
             }
         }
     }
 
-    /// All writes up to `position` are durable.
+    /// Advances `stable` now that all writes up to `position` are durable.
     pub(crate) fn persisted(&mut self, position: LogPosition) {
         while let Some(write) = self.writes.front() {
             if write.position > position {
@@ -192,22 +212,26 @@ impl RaftLog {
         self.check_order();
     }
 
-    /// Raises the commit index to `index`, if that is higher; true if it was.
+    /// Raises the commit index to `index`. Returns `false` if it was already at least that high.
     pub(crate) fn commit_to(&mut self, index: LogIndex) -> bool {
         if index <= self.commit {
             return false;
         }
-        assert!(index <= self.last_index(), "commit {index} beyond last entry {}", self.last_index());
+        assert!(
+            index <= self.last_index(),
+            "commit index {index} is after the last entry {}",
+            self.last_index()
+        );
         self.commit = index;
         true
     }
 
-    /// A snapshot is being installed: the state does not reach to where the log begins.
+    /// Returns whether a snapshot has replaced the log but the caller has not reported it as applied yet.
     pub(crate) fn is_installing(&self) -> bool {
         self.applied < self.boundary.0
     }
 
-    /// The next committed entries to apply, in order, each handed out once.
+    /// Returns the next batch of committed entries to apply. Each entry is returned once, in log order.
     pub(crate) fn next_committed(&mut self, bytes_max: u64) -> Option<Vec<Entry>> {
         let upto = if seeded::is(Bug::ApplyUncommitted) { self.stable } else { self.commit };
         if self.applying >= upto || self.is_installing() {
@@ -223,15 +247,15 @@ impl RaftLog {
     pub(crate) fn applied_to(&mut self, index: LogIndex) {
         assert!(
             self.applied <= index && index <= self.applying,
-            "applied {index} outside [{}, {}]",
+            "applied index {index} is outside the allowed range [{}, {}]",
             self.applied,
             self.applying
         );
         self.applied = index;
     }
 
-    /// Forgets applied entries up to `upto`, except the last `keep_entries` of them, or fewer if those exceed
-    /// `keep_bytes`.
+    /// Discards applied entries up to `upto`, but retains the last `keep_entries` of them, or fewer if they
+    /// would exceed `keep_bytes`.
     pub(crate) fn compact(&mut self, upto: LogIndex, keep_entries: u64, keep_bytes: u64) {
         let upto = upto.min(self.applied);
         let mut keep = 0;
@@ -254,16 +278,23 @@ impl RaftLog {
         self.check_order();
     }
 
-    /// The log now begins after `boundary`, the end of a snapshot being installed by the write at `position`.
-    /// `applying` and `commit` move; `applied` follows when the driver reports the installation.
+    /// Replaces the log with a snapshot that ends at `boundary` and is installed by the write at `position`.
+    ///
+    /// `commit` and `applying` advance immediately. `applied` advances when the caller reports that the
+    /// snapshot is installed.
     pub(crate) fn restore(&mut self, boundary: (LogIndex, Term), position: LogPosition) {
-        assert!(boundary.0 > self.commit, "snapshot {} behind commit {}", boundary.0, self.commit);
+        assert!(
+            boundary.0 > self.commit,
+            "snapshot index {} is not after the commit index {}",
+            boundary.0,
+            self.commit
+        );
         self.entries.clear();
         self.boundary = boundary;
         self.commit = boundary.0;
         self.applying = boundary.0;
-        // Nothing earlier can prove anything about the new log; the write that carries the mark proves the
-        // mark.
+        // Earlier writes belong to the discarded log. The boundary becomes stable when the write that carries
+        // the snapshot completes.
         self.stable = LogIndex(0);
         self.writes.clear();
         self.writes.push_back(Write { position, last: boundary.0 });
@@ -276,26 +307,36 @@ impl RaftLog {
 
     fn check_order(&self) {
         let Self { stable, commit, applying, applied, .. } = *self;
-        assert!(applied <= applying, "applied {applied} beyond applying {applying}");
-        assert!(applying <= commit, "applying {applying} beyond commit {commit}");
-        assert!(commit <= self.last_index(), "commit {commit} beyond last entry {}", self.last_index());
-        assert!(stable <= self.last_index(), "stable {stable} beyond last entry {}", self.last_index());
+        assert!(applied <= applying, "applied index {applied} is after the applying index {applying}");
+        assert!(applying <= commit, "applying index {applying} is after the commit index {commit}");
+        assert!(
+            commit <= self.last_index(),
+            "commit index {commit} is after the last entry {}",
+            self.last_index()
+        );
+        assert!(
+            stable <= self.last_index(),
+            "stable index {stable} is after the last entry {}",
+            self.last_index()
+        );
     }
 }
 
-/// What an entry counts against byte limits: its data and a small charge, so that empty entries are not free.
+/// Returns the size of an entry for the purpose of byte limits. It includes a fixed overhead, so that empty
+/// entries also count.
 pub(crate) fn entry_bytes(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES
 }
 
-/// About what term, index and kind take in a message or a log frame.
+/// The approximate size of an entry's term, index and kind in a message or a WAL frame.
 const ENTRY_OVERHEAD_BYTES: u64 = 24;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A durable log with the given terms from index `after + 1`, boundary term 1.
+    /// Returns a durable log whose entries start at index `after + 1` and have the given terms. The boundary
+    /// has term 1, or term 0 if `after` is 0.
     fn log(after: u64, terms: &[u64]) -> RaftLog {
         let boundary = (LogIndex(after), Term(if after == 0 { 0 } else { 1 }));
         RaftLog::new(boundary, entries(after + 1, terms), LogIndex(after), LogIndex(after))
@@ -319,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn knows_the_term_of_boundary_and_entries_only() {
+    fn term_is_known_only_for_the_boundary_and_entries_in_memory() {
         let log = log(5, &[1, 2, 2]);
         let check = |index: u64, expected: Option<u64>| {
             assert_eq!(log.term(LogIndex(index)), expected.map(Term), "{index}");
@@ -334,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn completeness_compares_terms_first() {
+    fn up_to_date_check_compares_terms_before_indexes() {
         let log = log(0, &[1, 1, 2]);
         let check = |index: u64, term: u64, expected: bool| {
             assert_eq!(log.is_covered_by(LogIndex(index), Term(term)), expected, "({index}, {term})");
@@ -347,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_the_first_conflict() {
+    fn find_conflict_returns_the_first_missing_or_different_entry() {
         let log = log(0, &[1, 2, 3]);
         let check = |first: u64, terms: &[u64], expected: Option<usize>| {
             assert_eq!(log.find_conflict(&entries(first, terms)), expected, "{first} {terms:?}");
@@ -389,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewritten_index_is_stable_by_its_own_write_only() {
+    fn rewritten_index_becomes_stable_only_with_its_own_write() {
         let mut log = log(0, &[]);
         append(&mut log, 1, &[1, 1, 1]);
         log.truncate(LogIndex(2));
@@ -397,7 +438,11 @@ mod tests {
         log.truncate(LogIndex(2));
         append(&mut log, 3, &[1, 3]);
         log.persisted(LogPosition(1));
-        assert_eq!(log.stable(), LogIndex(1), "the first write proves only what was not rewritten");
+        assert_eq!(
+            log.stable(),
+            LogIndex(1),
+            "the first write covers only the entries that were not rewritten"
+        );
         log.persisted(LogPosition(2));
         assert_eq!(log.stable(), LogIndex(1));
         log.persisted(LogPosition(3));
@@ -405,14 +450,14 @@ mod tests {
     }
 
     #[test]
-    fn committed_entries_come_out_once_and_bounded() {
+    fn committed_entries_are_returned_once_in_bounded_batches() {
         let mut log = log(0, &[1, 1, 1, 1]);
         assert!(log.commit_to(LogIndex(3)));
         assert!(!log.commit_to(LogIndex(2)));
         let indexes = |batch: Option<Vec<Entry>>| -> Vec<u64> {
             batch.into_iter().flatten().map(|entry| entry.index.0).collect()
         };
-        assert_eq!(indexes(log.next_committed(0)), [1], "an entry larger than the bound comes alone");
+        assert_eq!(indexes(log.next_committed(0)), [1], "an oversized entry forms its own batch");
         assert_eq!(indexes(log.next_committed(2 * 34)), [2, 3]);
         assert_eq!(log.next_committed(u64::MAX), None);
         log.applied_to(LogIndex(2));
@@ -420,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_keeps_what_slow_followers_need() {
+    fn compaction_retains_catch_up_entries_within_the_limits() {
         let check = |upto: u64, keep: u64, keep_bytes: u64, first: u64| {
             let mut log = log(0, &[1, 1, 1, 2, 2, 2]);
             log.commit_to(LogIndex(5));
@@ -439,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_replaces_the_log_and_is_stable_with_its_write() {
+    fn snapshot_replaces_the_log_and_becomes_stable_with_its_write() {
         let mut log = log(0, &[1, 1]);
         append(&mut log, 1, &[1]);
         log.restore((LogIndex(10), Term(4)), LogPosition(2));
@@ -452,8 +497,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "truncation at 1 of entries committed up to 1")]
-    fn committed_entries_are_never_dropped() {
+    #[should_panic(expected = "cannot truncate at 1: entries up to 1 are committed")]
+    fn truncating_committed_entries_panics() {
         let mut log = log(0, &[1, 1]);
         log.commit_to(LogIndex(1));
         log.truncate(LogIndex(1));

@@ -1,161 +1,172 @@
-//! Every message between members: who sends it, when, and what answers it.
+//! The messages that members exchange.
 //!
-//! | message | from -> to | when | durable before it leaves |
+//! | Message | Direction | Purpose | Durable before sending |
 //! |---|---|---|---|
-//! | `PreVote`, `PreVoteReply` | candidate <-> voters | before a real election (thesis §9.6) | reply: yes |
-//! | `Vote`, `VoteReply` | candidate <-> voters | election (§3.4) | both: log and vote |
-//! | `Append` | leader -> all | new entries, commit news, probing (§3.5) | no: in parallel (§10.2.1) |
-//! | `AppendReply` | follower -> leader | stored or refused | yes |
-//! | `Heartbeat`, `HeartbeatReply` | leader <-> all | every tick, and for reads (§6.4) | reply: its term |
-//! | `Snapshot` | leader -> follower | the entries it needs are gone (§5) | no; the state is streamed beside it |
-//! | `TimeoutNow` | leader -> voter | leadership transfer (§3.10) | no |
-//! | `Propose` | follower -> leader | a client wrote through a follower | no |
-//! | `ReadIndex`, `ReadIndexReply` | follower <-> leader | a client read through a follower | no |
+//! | `PreVote` | candidate to voters | precedes an election (thesis §9.6) | nothing |
+//! | `PreVoteReply` | voter to candidate | grants or rejects a pre-vote | all writes |
+//! | `Vote`, `VoteReply` | candidate and voters | election (§3.4) | all writes, including the vote |
+//! | `Append` | leader to all | entries, commit updates, probes (§3.5) | nothing (§10.2.1) |
+//! | `AppendReply` | follower to leader | accepts or rejects an `Append` | all writes |
+//! | `Heartbeat` | leader to all | sent on every tick, and for reads (§6.4) | nothing |
+//! | `HeartbeatReply` | follower to leader | acknowledges a heartbeat | the term |
+//! | `Snapshot` | leader to follower | replaces compacted entries (§5) | nothing |
+//! | `TimeoutNow` | leader to voter | leader transfer (§3.10) | nothing |
+//! | `Propose` | follower to leader | forwards client writes | nothing |
+//! | `ReadIndex`, `ReadIndexReply` | follower and leader | linearizable reads on a follower | nothing |
 //!
-//! Delivery may lose, repeat, delay and reorder; nothing here relies on more. The encoding is the driver's
-//! business.
+//! The transport may lose, duplicate, delay and reorder messages. The caller chooses the encoding, and
+//! streams the data of a snapshot separately from the `Snapshot` message.
 
 use bytes::Bytes;
 
 use crate::types::{Entry, EntryKind, LogIndex, MemberId, ReadRound, SnapshotMeta, Term};
 
-/// A message in its envelope.
+/// A message from one member to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The sender.
+    /// The ID of the sender.
     pub from: MemberId,
-    /// The receiver.
+    /// The ID of the receiver.
     pub to: MemberId,
-    /// The sender's term; for `PreVote` and its grant, the term the candidate would move to.
+    /// The sender's term. In a `PreVote` and in a reply that grants it, this is the term in which the
+    /// candidate would campaign.
     pub term: Term,
-    /// What it says.
+    /// The message type and its fields.
     pub payload: Payload,
 }
 
-/// What a message says.
+/// The type and contents of a [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// "Would you vote for me?" Changes no state anywhere.
+    /// Asks whether the receiver would vote for the sender in the next term. It changes no term or vote.
     PreVote {
-        /// The candidate's last entry.
+        /// The index of the candidate's last entry.
         last_index: LogIndex,
-        /// That entry's term.
+        /// The term of the candidate's last entry.
         last_term: Term,
     },
-    /// Answer to `PreVote`.
+    /// The response to `PreVote`.
     PreVoteReply {
-        /// Whether the vote would be given.
+        /// Whether the voter would grant its vote.
         granted: bool,
-        /// What the voter knows to be committed: a candidate may have forgotten that a change it needs
-        /// already is.
+        /// The voter's commit index. After a restart, a candidate may need it to learn that a membership
+        /// change was already committed.
         commit: LogIndex,
-        /// The term of that entry.
+        /// The term of the entry at `commit`.
         commit_term: Term,
     },
-    /// "Vote for me."
+    /// Requests the receiver's vote (`RequestVote` in the thesis).
     Vote {
-        /// The candidate's last entry.
+        /// The index of the candidate's last entry.
         last_index: LogIndex,
-        /// That entry's term.
+        /// The term of the candidate's last entry.
         last_term: Term,
-        /// The leader asked for this election, so loyalty to it must not stand in the way.
+        /// Whether the election is part of a leader transfer. If so, voters process the request even if they
+        /// have an active leader.
         transfer: bool,
     },
-    /// Answer to `Vote`.
+    /// The response to `Vote`.
     VoteReply {
-        /// Whether the vote is given.
+        /// Whether the vote is granted.
         granted: bool,
-        /// As in `PreVoteReply`.
+        /// The voter's commit index. After a restart, a candidate may need it to learn that a membership
+        /// change was already committed.
         commit: LogIndex,
-        /// Its term.
+        /// The term of the entry at `commit`.
         commit_term: Term,
     },
-    /// Entries to follow `prev_index`; none to probe, or to bring commit news.
+    /// Replicates entries (`AppendEntries` in the thesis). A message without entries probes the follower's
+    /// log or updates its commit index.
     Append {
-        /// The entry before the first one sent.
+        /// The index of the entry just before `entries`.
         prev_index: LogIndex,
-        /// Its term.
+        /// The term of the entry at `prev_index`.
         prev_term: Term,
-        /// Consecutive entries, terms not descending.
+        /// Entries with consecutive indexes and non-decreasing terms.
         entries: Vec<Entry>,
         /// The leader's commit index.
         commit: LogIndex,
-        /// The newest closed read round.
+        /// The leader's newest closed read round, which the follower echoes in its reply.
         round: ReadRound,
     },
-    /// Answer to `Append` and to `Snapshot`.
+    /// The response to `Append` and to `Snapshot`.
     AppendReply {
-        /// Stored, or refused.
+        /// Whether the follower accepted the message.
         outcome: AppendOutcome,
-        /// The round of the message answered.
+        /// The read round of the `Append` message. It is zero in response to a snapshot or to a message from
+        /// an older term, and while the follower is recovering.
         round: ReadRound,
-        /// False while the follower is recovering: it stores, but nothing may be counted on it.
+        /// Whether the reply counts toward a quorum. It is `false` while the follower is recovering from data
+        /// loss, although the follower still stores entries.
         counting: bool,
     },
-    /// "I lead."
+    /// Tells a follower that the leader is still active.
     Heartbeat {
-        /// Never beyond what this follower is known to store.
+        /// The leader's commit index, limited to the last entry that this follower has acknowledged.
         commit: LogIndex,
-        /// The newest closed read round.
+        /// The leader's newest closed read round, which the follower echoes in its reply.
         round: ReadRound,
     },
-    /// Answer to `Heartbeat`.
+    /// The response to `Heartbeat`.
     HeartbeatReply {
-        /// The round of the message answered.
+        /// The read round of the heartbeat, or zero while the follower is recovering.
         round: ReadRound,
     },
-    /// The state up to `meta` replaces the follower's log; delivered to [`Raft::step`](crate::Raft::step)
-    /// only after the driver has received and checked the whole stream.
+    /// Replaces the follower's log with a snapshot. The caller passes this message to
+    /// [`Raft::step`](crate::Raft::step) only after it has received and verified all of the snapshot's data.
     Snapshot {
-        /// What the state stands for.
+        /// The last entry and the membership that the snapshot contains.
         meta: SnapshotMeta,
     },
-    /// "Start an election now."
+    /// Tells the target of a leader transfer to start an election immediately.
     TimeoutNow,
-    /// "Propose this for me." Lost or refused silently: the sender times out.
+    /// Forwards proposals to the leader. There is no response: if the message is lost or rejected, the
+    /// request times out on the follower.
     Propose {
-        /// Ascends from one sender, over its restarts too, so that a repeated message proposes nothing twice.
+        /// A sequence number that increases with each `Propose` from this sender, including across restarts.
+        /// The leader uses it to discard duplicates.
         number: u64,
-        /// The kind of all entries.
+        /// The kind of every entry in `data`.
         kind: EntryKind,
-        /// Their data, in order.
+        /// The data of each proposed entry, in order.
         data: Vec<Bytes>,
     },
-    /// "Confirm my read round."
+    /// Asks the leader for the index that the follower's linearizable reads must wait for.
     ReadIndex {
-        /// The asker's round.
+        /// The follower's own read round, which identifies the request.
         round: ReadRound,
     },
-    /// Answer to `ReadIndex`.
+    /// The response to `ReadIndex`.
     ReadIndexReply {
-        /// The asker's round.
+        /// The read round from the follower's request.
         round: ReadRound,
-        /// Reads of that round see everything up to here.
+        /// The follower may serve the reads of that round once it has applied this index.
         index: LogIndex,
     },
 }
 
-/// Result of an `Append`.
+/// A follower's result of processing an `Append` or `Snapshot` message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendOutcome {
-    /// The follower's log equals the leader's, durably, up to `index`.
+    /// The follower's log is durable and identical to the leader's up to `index`.
     Matched {
-        /// Last index known equal.
+        /// The last index that is known to match.
         index: LogIndex,
     },
-    /// The follower has no entry `prev_index` with the term asked for.
+    /// The follower has no entry at `prev_index` with the term that the leader expected.
     Rejected {
-        /// The `prev_index` that did not match.
+        /// The `prev_index` of the rejected message.
         prev_index: LogIndex,
-        /// The greatest index at which the logs may still agree.
+        /// The greatest index at which the two logs could still match.
         hint_index: LogIndex,
-        /// The follower's term there; zero if its log does not reach back that far.
+        /// The follower's term at `hint_index`, or zero if its log has no entry there.
         hint_term: Term,
     },
 }
 
 impl Payload {
-    /// Whether it may overtake appends: small, and late delivery costs an election or a read.
+    /// Returns whether this message should be sent ahead of queued entries and snapshots. Urgent messages are
+    /// small, and delaying them can cause an election or stall a read.
     pub fn is_urgent(&self) -> bool {
         !matches!(self, Self::Append { .. } | Self::Snapshot { .. } | Self::Propose { .. })
     }

@@ -1,10 +1,12 @@
-//! What the core wants done: writes, messages that may leave, messages that wait for a write, and confirmed
-//! reads.
+//! The outputs of the state machine that the caller has not polled yet: writes, messages, confirmed reads and
+//! snapshot requests.
 //!
-//! At most one [`Append`] is open; everything that must be written joins it until the driver takes it. Its
-//! position is fixed when it opens, so a reply can be bound to it before it has left. This is etcd raft's
-//! asynchronous storage mode without `Ready` and `Advance`: nothing here waits for the driver to finish a
-//! cycle.
+//! At most one [`Append`] is *open* at a time. Everything that must be written is added to it until the
+//! caller polls it. Its position is assigned when it is opened, so a reply can be *held* until that position
+//! is durable even before the caller has seen the write.
+//!
+//! This corresponds to the asynchronous storage mode of etcd's Raft library, but without `Ready` and
+//! `Advance`: the state machine never waits for the caller to finish a batch.
 
 use std::collections::VecDeque;
 
@@ -12,43 +14,47 @@ use crate::message::Message;
 use crate::read_index::ReadState;
 use crate::types::{ConfState, Entry, HardState, LogIndex, LogPosition, MemberId, SnapshotMeta};
 
-/// One write for the log. Carried out in the order of the fields; durable as a whole before it is reported.
+/// One write to the WAL. The caller carries out its parts in the order of the fields, and reports it only
+/// when all of them are durable.
 ///
-/// If it spans several blocks, every block carries (or follows a block that carries) `hard_state`, so that no
-/// entry is ever durable without the term it was accepted in.
+/// If the write spans several WAL blocks, each block must carry `hard_state` or follow a block that does. An
+/// entry must never be durable without the term in which it was accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Append {
-    /// To be reported to [`Raft::persisted`](crate::Raft::persisted) once everything up to here is durable.
+    /// The value to pass to [`Raft::persisted`](crate::Raft::persisted) once this write and all earlier ones
+    /// are durable.
     pub position: LogPosition,
-    /// Term, vote and commit when this was taken.
+    /// The term, vote and commit index at the time this write was polled.
     pub hard_state: HardState,
-    /// The log up to here is replaced by a snapshot the driver has received.
+    /// If set, a snapshot that the caller has received replaces the whole log.
     pub snapshot: Option<SnapshotMeta>,
-    /// Entries from this index on, written earlier, are void.
+    /// If set, previously written entries at this index and later must be discarded.
     pub truncate_from: Option<LogIndex>,
-    /// Consecutive entries.
+    /// The entries to append, with consecutive indexes.
     pub entries: Vec<Entry>,
-    /// The members after a change was applied.
+    /// The new membership, if it has changed since the previous write.
     pub conf_state: Option<ConfState>,
 }
 
-/// Everything the driver has not taken yet.
+/// The queues of outputs that the caller has not polled yet.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     open: Option<Open>,
-    /// The position of the newest write, open or taken.
+    /// The position of the newest write, whether it is still open or already polled.
     tail: LogPosition,
-    /// The position of the newest write taken by the driver.
+    /// The position of the newest write that the caller has polled.
     taken: LogPosition,
     durable: LogPosition,
     urgent: VecDeque<Message>,
     bulk: VecDeque<Message>,
-    /// Ascending by position; equal positions keep the order in which they were held.
+    /// Messages that wait for a write, sorted by its position. Messages with the same position stay in
+    /// insertion order.
     held: VecDeque<(LogPosition, Message)>,
     reads: VecDeque<ReadState>,
     snapshot_requests: VecDeque<MemberId>,
 }
 
+/// The contents of the write that the caller has not polled yet.
 #[derive(Debug, Default)]
 struct Open {
     snapshot: Option<SnapshotMeta>,
@@ -58,7 +64,8 @@ struct Open {
 }
 
 impl Outbox {
-    /// Makes sure a write is open and returns its position. The hard state alone needs nothing more.
+    /// Opens a write if none is open, and returns its position. That is enough to persist a new term or vote,
+    /// because every write carries the hard state.
     pub(crate) fn open(&mut self) -> LogPosition {
         if self.open.is_none() {
             self.open = Some(Open::default());
@@ -67,13 +74,16 @@ impl Outbox {
         self.tail
     }
 
-    /// Where new entries of the open write go.
+    /// Returns the entries of the open write, opening one if necessary.
     pub(crate) fn entries(&mut self) -> &mut Vec<Entry> {
         &mut self.opened().entries
     }
 
-    /// Entries from `from` on are void: those still here are dropped, and if none before them is left, the log is told about the
-    /// rest. Else it has nothing from there on.
+    /// Discards the entries at `from` and later.
+    ///
+    /// If the open write keeps an entry before `from`, all discarded entries were in that write, and removing
+    /// them is enough. Otherwise earlier writes may contain some of them, so the write also carries a
+    /// truncation.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         let open = self.opened();
         let kept = open.entries.partition_point(|entry| entry.index < from);
@@ -83,6 +93,7 @@ impl Outbox {
         }
     }
 
+    /// Adds a snapshot to the open write. It supersedes the entries and the truncation already in that write.
     pub(crate) fn snapshot(&mut self, meta: SnapshotMeta) {
         let open = self.opened();
         open.truncate_from = None;
@@ -95,7 +106,7 @@ impl Outbox {
         self.opened().conf_state = Some(conf_state);
     }
 
-    /// The newest position; a promise made now rests on nothing beyond it.
+    /// Returns the position of the newest write. When it is durable, so is every change made up to now.
     pub(crate) fn tail(&self) -> LogPosition {
         self.tail
     }
@@ -110,11 +121,11 @@ impl Outbox {
         Some(Append { position: self.tail, hard_state, snapshot, truncate_from, entries, conf_state })
     }
 
-    /// Raises the durable prefix; false if it was there already.
+    /// Records that all writes up to `position` are durable. Returns `false` if that was already known.
     pub(crate) fn persisted(&mut self, position: LogPosition) -> bool {
         assert!(
             position <= self.taken,
-            "write {position} reported durable, only {} was handed out",
+            "write {position} was reported durable, but the last polled write is {}",
             self.taken
         );
         let news = position > self.durable;
@@ -130,13 +141,13 @@ impl Outbox {
         }
     }
 
-    /// `message` may leave once `position` is durable.
+    /// Holds `message` until the write at `position` is durable.
     pub(crate) fn hold(&mut self, position: LogPosition, message: Message) {
         let at = self.held.partition_point(|(held, _)| *held <= position);
         self.held.insert(at, (position, message));
     }
 
-    /// The next held message whose write is durable.
+    /// Removes and returns the next held message whose write is durable.
     pub(crate) fn pop_released(&mut self) -> Option<Message> {
         let (position, _) = self.held.front()?;
         if *position > self.durable {
@@ -145,7 +156,7 @@ impl Outbox {
         self.held.pop_front().map(|(_, message)| message)
     }
 
-    /// Urgent messages first, each kind in order.
+    /// Returns the next message to send. Urgent messages come first, and each class keeps its order.
     pub(crate) fn poll_message(&mut self) -> Option<Message> {
         self.urgent.pop_front().or_else(|| self.bulk.pop_front())
     }
@@ -168,7 +179,7 @@ impl Outbox {
 
     fn opened(&mut self) -> &mut Open {
         self.open();
-        self.open.as_mut().expect("opened above")
+        self.open.as_mut().expect("a write was just opened")
     }
 }
 
@@ -189,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_join_until_taken() {
+    fn changes_join_the_open_write_until_it_is_polled() {
         let mut outbox = Outbox::default();
         assert_eq!(outbox.poll_append(HardState::default()), None);
         assert_eq!(outbox.open(), LogPosition(1));
@@ -202,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_drops_what_was_not_taken_yet() {
+    fn truncation_removes_unpolled_entries_from_the_open_write() {
         let mut outbox = Outbox::default();
         outbox.entries().extend([entry(5), entry(6), entry(7)]);
         outbox.truncate(LogIndex(6));
@@ -220,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn held_messages_leave_by_position_then_by_age() {
+    fn held_messages_are_released_by_position_then_insertion_order() {
         let mut outbox = Outbox::default();
         for _ in 0..2 {
             outbox.open();
@@ -239,8 +250,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "write 1 reported durable, only 0 was handed out")]
-    fn an_untaken_write_cannot_be_durable() {
+    #[should_panic(expected = "write 1 was reported durable, but the last polled write is 0")]
+    fn reporting_an_unpolled_write_as_durable_panics() {
         let mut outbox = Outbox::default();
         outbox.open();
         outbox.persisted(LogPosition(1));

@@ -1,51 +1,59 @@
-//! What the leader knows about one follower, and how freely it may send to it.
+//! The leader's replication state for one follower, which controls how much the leader may send to it.
 //!
 //! ```text
-//!            ack                    entries needed are gone
+//!            ack                    needed entries compacted
 //!   Probe ---------> Replicate          any -----------> Snapshot
 //!     ^                  |                                  |
 //!     +------------------+                                  |
 //!     |  reject, unreachable                                |
 //!     +-----------------------------------------------------+
-//!        installed or failed; any ack the log can follow on goes straight to Replicate
+//!        sent or failed; an ack within the leader's log goes straight to Replicate
 //! ```
-//! Probe sends one message and waits; Replicate pipelines within a window (thesis §10.2.1); Snapshot sends
-//! nothing. `match_index < next` always. Counterpart of etcd raft's `tracker/progress.go`.
+//! In `Probe`, the leader sends one message and waits for the reply. In `Replicate`, it pipelines messages
+//! within a window (thesis §10.2.1). In `Snapshot`, it sends no entries. `match_index < next` holds in every
+//! state.
+//!
+//! This module corresponds to `tracker/progress.go` in etcd's Raft library.
 
 use crate::config::Config;
 use crate::inflights::Inflights;
 use crate::types::{LogIndex, ReadRound};
 
-/// How the leader sends to a follower.
+/// The mode in which the leader replicates to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProgressState {
-    /// Looking for the last common entry: one message at a time.
+    /// The leader is searching for the last entry that both logs share, and sends one message at a time.
     Probe,
-    /// In step: entries are sent as they come.
+    /// The logs match, and the leader sends new entries without waiting for earlier acknowledgements.
     Replicate,
-    /// Being sent a snapshot.
+    /// The follower needs a snapshot, and the leader sends it no entries in the meantime.
     Snapshot,
 }
 
-/// The leader's view of one follower. Reset with every leadership.
+/// The leader's state for one follower. It is reset whenever this member becomes leader.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
+    /// The last entry that the follower has acknowledged.
     pub(crate) match_index: LogIndex,
+    /// The next entry to send.
     pub(crate) next: LogIndex,
     pub(crate) state: ProgressState,
-    /// Heard from since the last quorum check.
+    /// Whether the follower has responded since the last quorum check.
     pub(crate) active: bool,
-    /// False while the follower says it is recovering: its log counts for nothing.
+    /// Whether the follower's log counts toward a quorum. It does not while the follower is recovering.
     pub(crate) counting: bool,
-    /// The newest read round a message to it carried, and the newest it echoed.
+    /// The newest read round that was sent to the follower.
     pub(crate) round_sent: ReadRound,
+    /// The newest read round that the follower has echoed.
     pub(crate) round_acked: ReadRound,
-    /// The commit index the last message to it carried.
+    /// The commit index in the last message to the follower.
     sent_commit: LogIndex,
-    /// A tick's heartbeat is unanswered; the answer may be used to find out whether appends were lost.
+    /// Whether a periodic heartbeat is awaiting its reply. That reply triggers a check for lost `Append`
+    /// messages.
     tick_unanswered: bool,
     inflights: Inflights,
-    /// Probe, or a full window: one message is out, wait for its answer or the next heartbeat's.
+    /// Whether sending is paused because a probe is outstanding or the window is full. A reply to an `Append`
+    /// or to the next periodic heartbeat resumes it.
     waiting: bool,
 }
 
@@ -66,13 +74,13 @@ impl Progress {
         }
     }
 
-    /// A follower that joins under a leader: taken for active until the next quorum check, to have time to
-    /// answer.
+    /// Creates the state for a member that was just added. It counts as active until the next quorum check,
+    /// which gives it time to respond.
     pub(crate) fn newcomer(config: &Config, next: LogIndex) -> Self {
         Self { active: true, ..Self::new(config, next) }
     }
 
-    /// What this follower adds to a quorum.
+    /// Returns the match index to use for quorum decisions, which is zero while the follower is recovering.
     pub(crate) fn counted(&self) -> LogIndex {
         if self.counting { self.match_index } else { LogIndex(0) }
     }
@@ -92,23 +100,23 @@ impl Progress {
         self.inflights.len()
     }
 
-    /// Whether a message would bring it commit news it can use.
+    /// Returns whether the follower has committed entries that it has not been told are committed.
     pub(crate) fn wants_commit(&self, commit: LogIndex) -> bool {
         self.sent_commit < commit.min(self.match_index)
     }
 
-    /// A message carrying `commit` and `round` has left.
+    /// Records the commit index and the read round of a message sent to the follower.
     pub(crate) fn on_told(&mut self, commit: LogIndex, round: ReadRound) {
         self.sent_commit = commit;
         self.round_sent = round;
     }
 
-    /// The heartbeat of a tick has left.
+    /// Records that a periodic heartbeat was sent.
     pub(crate) fn on_tick(&mut self) {
         self.tick_unanswered = true;
     }
 
-    /// A message with `count` entries and `bytes` of them has left.
+    /// Records that an `Append` was sent with `count` entries that total `bytes` bytes.
     pub(crate) fn on_sent(&mut self, count: u64, bytes: u64) {
         match self.state {
             ProgressState::Replicate => {
@@ -116,16 +124,24 @@ impl Progress {
                     self.next = LogIndex(self.next.0 + count);
                     self.inflights.add(self.next.prev(), bytes);
                 }
-                // With a full window one empty message probes whether the window was lost, then it is quiet.
+                // Pause if the window is full. After each periodic heartbeat, one empty message then checks
+                // whether the messages in the window were lost.
                 self.waiting = self.inflights.is_full();
             }
             ProgressState::Probe => self.waiting = true,
-            ProgressState::Snapshot => unreachable!("nothing is appended to a follower in snapshot state"),
+            ProgressState::Snapshot => {
+                unreachable!("an Append was sent to a follower that is waiting for a snapshot")
+            }
         }
-        debug_assert!(self.match_index < self.next, "match {} next {}", self.match_index, self.next);
+        debug_assert!(
+            self.match_index < self.next,
+            "match index {} is not before next index {}",
+            self.match_index,
+            self.next
+        );
     }
 
-    /// The follower stores everything up to `index`; false if that is old news.
+    /// Records that the follower has all entries up to `index`. Returns whether the match index advanced.
     pub(crate) fn on_matched(&mut self, index: LogIndex) -> bool {
         let news = index > self.match_index;
         self.match_index = self.match_index.max(index);
@@ -137,7 +153,8 @@ impl Progress {
         news
     }
 
-    /// The follower refused `prev_index`; the logs may agree up to `hint`. False if the answer is outdated.
+    /// Handles the follower's rejection of `prev_index`. `hint` is the greatest index at which the logs could
+    /// still match. Returns `false` if the rejection is stale and was ignored.
     pub(crate) fn on_rejected(&mut self, prev_index: LogIndex, hint: LogIndex) -> bool {
         match self.state {
             ProgressState::Replicate if prev_index <= self.match_index => false,
@@ -154,13 +171,16 @@ impl Progress {
         }
     }
 
-    /// The follower is recovering, and its log holds nothing of use beyond `index`, whatever it once acknowledged.
+    /// Lowers the match index of a recovering follower to `index`, because it has lost entries that it had
+    /// acknowledged.
     pub(crate) fn on_lost(&mut self, index: LogIndex) {
         self.match_index = self.match_index.min(index);
     }
 
-    /// The follower answers a heartbeat. True once a tick: a lost append must not keep it waiting for ever,
-    /// and heartbeats sent for reads are too many to look after each time.
+    /// Handles a heartbeat reply. Returns `true`, and resumes sending, for the first reply after each tick.
+    ///
+    /// Resuming ensures that a lost `Append` does not pause the follower forever. It happens only once per
+    /// tick because reads can cause many more heartbeats.
     pub(crate) fn on_alive(&mut self) -> bool {
         self.active = true;
         let due = std::mem::take(&mut self.tick_unanswered);
@@ -168,7 +188,7 @@ impl Progress {
         due
     }
 
-    /// Starts over just behind what is known to match.
+    /// Switches to probing, starting just after the last entry that is known to match.
     pub(crate) fn become_probe(&mut self) {
         self.reset_state(ProgressState::Probe);
         self.next = self.match_index.next();
@@ -183,7 +203,8 @@ impl Progress {
         self.reset_state(ProgressState::Snapshot);
     }
 
-    /// The snapshot up to `installed` was sent (zero: it failed). Probe behind it, at the pace of heartbeats.
+    /// Switches to probing after a snapshot up to `installed` was sent. `installed` is zero if sending
+    /// failed. The first probe waits for the next heartbeat reply.
     pub(crate) fn on_snapshot_done(&mut self, installed: LogIndex) {
         self.become_probe();
         self.next = self.next.max(installed.next());
@@ -229,20 +250,20 @@ mod tests {
 
     cases! {
         rejection {
-            of_what_was_acknowledged_is_old: (Replicate, 5, 10, 5, 5, (false, 10));
-            of_less_than_was_acknowledged_is_old: (Replicate, 5, 10, 4, 4, (false, 10));
-            in_replicate_goes_back_to_the_match: (Replicate, 5, 10, 9, 9, (true, 6));
-            of_another_probe_is_old: (Probe, 0, 10, 8, 3, (false, 10));
-            goes_to_the_hint: (Probe, 0, 10, 9, 2, (true, 3));
-            goes_back_at_least_by_one: (Probe, 0, 10, 9, 20, (true, 9));
-            stops_at_the_beginning: (Probe, 0, 1, 0, 0, (true, 1));
-            stops_at_the_match: (Probe, 4, 10, 9, 2, (true, 5));
-            under_a_snapshot_of_another_probe: (Snapshot, 4, 10, 7, 2, (false, 10));
+            at_the_match_index_is_stale: (Replicate, 5, 10, 5, 5, (false, 10));
+            below_the_match_index_is_stale: (Replicate, 5, 10, 4, 4, (false, 10));
+            in_replicate_resets_next_to_after_the_match_index: (Replicate, 5, 10, 9, 9, (true, 6));
+            of_an_earlier_probe_is_stale: (Probe, 0, 10, 8, 3, (false, 10));
+            moves_next_to_after_the_hint: (Probe, 0, 10, 9, 2, (true, 3));
+            lowers_next_by_at_least_one: (Probe, 0, 10, 9, 20, (true, 9));
+            keeps_next_at_one_or_above: (Probe, 0, 1, 0, 0, (true, 1));
+            keeps_next_above_the_match_index: (Probe, 4, 10, 9, 2, (true, 5));
+            of_an_earlier_probe_during_a_snapshot_is_stale: (Snapshot, 4, 10, 7, 2, (false, 10));
         }
     }
 
     #[test]
-    fn a_recovering_follower_is_believed_when_it_has_less() {
+    fn match_index_drops_when_a_recovering_follower_has_lost_entries() {
         let check = |state, next: u64, lost: u64, (matched, after): (u64, u64)| {
             let mut progress = progress(state, 7, next);
             progress.on_lost(LogIndex(lost));
@@ -263,8 +284,8 @@ mod tests {
         let mut probe = progress(Probe, 0, 1);
         probe.on_sent(3, 30);
         assert!(probe.is_paused());
-        assert_eq!(probe.next, LogIndex(1), "a probe does not assume delivery");
-        assert!(!probe.on_alive(), "an answer to a read's heartbeat changes nothing");
+        assert_eq!(probe.next, LogIndex(1), "a probe must not advance the next index");
+        assert!(!probe.on_alive(), "only a periodic heartbeat resumes sending");
         assert!(probe.is_paused());
         probe.on_tick();
         assert!(probe.on_alive());
@@ -282,12 +303,12 @@ mod tests {
     }
 
     #[test]
-    fn after_a_snapshot_probing_starts_behind_it() {
+    fn probing_resumes_after_the_snapshot_index() {
         let check = |installed: u64, next: u64| {
             let mut progress = progress(Snapshot, 3, 4);
             progress.on_snapshot_done(LogIndex(installed));
             assert_eq!((progress.state, progress.next.0), (Probe, next));
-            assert!(progress.is_paused(), "the next heartbeat answer restarts it");
+            assert!(progress.is_paused(), "probing waits for the next heartbeat reply");
         };
         check(0, 4);
         check(9, 10);

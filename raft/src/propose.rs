@@ -1,12 +1,15 @@
-//! Proposals: what a leader admits to its log, and the bounds on what waits there.
+//! Proposals: admission to the leader's log, and forwarding from followers.
 //!
-//! Two limits keep a leader's memory bounded whatever its followers, its disk and its state machine do: bytes not yet
-//! committed, or not yet durable here, and entries committed but not yet applied. etcd has the second only
-//! (`server/etcdserver/v3_server.go`); its raft has the first as an option, without the own disk, which the others may
-//! leave far behind.
+//! Two limits bound the leader's memory, however slow its followers, its disk or its state machine are:
+//!
+//! - The bytes of entries that are not yet both committed and durable on the leader. This is called the
+//!   proposal quota.
+//! - The number of entries that are committed but not yet applied.
+//!
+//! etcd enforces only the second limit (`server/etcdserver/v3_server.go`). Its Raft library offers the first
+//! as an option, but ignores the leader's own disk, which can fall far behind the followers.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use bytes::Bytes;
 
@@ -17,72 +20,70 @@ use crate::raft::Raft;
 use crate::seeded::{self, Bug};
 use crate::types::{EntryKind, LogIndex, MemberId, Term};
 
-/// Where proposals went in the log. They may still be lost: only their application proves them.
+/// The log range that was assigned to a batch of proposals. The entries can still be lost in a leader change,
+/// so a proposal has succeeded only when it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Proposed {
-    /// The term they were proposed in.
+    /// The term of the new entries.
     pub term: Term,
-    /// The index of the first.
+    /// The index of the first new entry.
     pub first: LogIndex,
-    /// The index of the last.
+    /// The index of the last new entry. It is less than `first` if the batch was empty.
     pub last: LogIndex,
 }
 
-/// Why nothing was proposed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why a proposal was rejected. Nothing was appended to the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// This member does not lead; the one that does, if known, can be reached by [`Raft::forward`].
+    /// This member is not the leader. If a leader is known, [`Raft::forward`] can send it the proposal.
+    #[error("this member is not the leader; {}", describe_leader(*.leader))]
     NotLeader {
-        /// The leader.
+        /// The current leader, if it is known.
         leader: Option<MemberId>,
     },
-    /// Leadership is being handed over.
+    /// A leader transfer is in progress.
+    #[error("a leader transfer is in progress")]
     Transferring,
-    /// Too much is uncommitted or unapplied (etcd: "too many requests").
+    /// Too many entries are uncommitted or unapplied. etcd reports this as "too many requests".
+    #[error("too many proposals are uncommitted or unapplied")]
     TooManyRequests,
-    /// Another configuration change is not applied yet.
+    /// An earlier membership change may still be unapplied.
+    #[error("an earlier membership change has not been applied yet")]
     ConfChangePending,
-    /// The leader has not committed in its own term yet, so it must not change the configuration.
+    /// The leader has not committed an entry in its term yet, so it must not change the membership.
+    #[error("the leader has not committed an entry in its term yet")]
     LeaderNotReady,
-    /// The configuration change would break the cluster.
+    /// The membership change is not allowed in the current configuration.
+    #[error(transparent)]
     Refused(ConfChangeRefusal),
 }
 
-impl fmt::Display for ProposeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotLeader { leader: Some(leader) } => write!(f, "not the leader; member {leader} is"),
-            Self::NotLeader { leader: None } => f.write_str("not the leader; none is known"),
-            Self::Transferring => f.write_str("leadership is being transferred"),
-            Self::TooManyRequests => f.write_str("too many uncommitted or unapplied proposals"),
-            Self::ConfChangePending => f.write_str("another membership change is not applied yet"),
-            Self::LeaderNotReady => f.write_str("the leader has not committed in its term yet"),
-            Self::Refused(refusal) => refusal.fmt(f),
-        }
-    }
+fn describe_leader(leader: Option<MemberId>) -> String {
+    leader.map_or_else(|| "no leader is known".to_owned(), |leader| format!("the leader is member {leader}"))
 }
 
-impl std::error::Error for ProposeError {}
-
-/// Proposals passed on, numbered: a network may repeat a message, and a command must happen at most once.
+/// Sequence numbers for forwarded proposals. The network may duplicate a message, but a command must be
+/// executed at most once.
 ///
-/// A leader takes from each member only what is numbered above all it took in its term; a message of an earlier term
-/// ends in [`Raft::step`]. What was overtaken on the way is lost, like any other message.
+/// The leader accepts a message only if its number is higher than every number accepted from that member in
+/// the current term. [`Raft::step`] discards messages from earlier terms. A message that arrives after a
+/// later one is dropped, which is equivalent to losing it in the network.
 #[derive(Debug)]
 pub(crate) struct Forwards {
-    /// The last number given to a message of our own.
+    /// The number of the last message that this member forwarded.
     sent: u64,
-    /// Leader: the last number taken from each member in this term.
+    /// On the leader, the highest number accepted from each member in the current term.
     taken: BTreeMap<MemberId, u64>,
 }
 
 impl Forwards {
-    /// Of a member that was started `starts` times before.
+    /// Creates the state for a member that has been started `incarnation` times before.
     pub(crate) fn new(starts: u64) -> Self {
         Self { sent: starts << NUMBERS_PER_START_LOG2, taken: BTreeMap::new() }
     }
 
-    /// A new term of the own leadership: nothing sent in an earlier one arrives any more.
+    /// Forgets the accepted numbers when this member becomes leader. That is safe because messages from
+    /// earlier terms are discarded.
     pub(crate) fn begin_term(&mut self) {
         self.taken.clear();
     }
@@ -92,7 +93,7 @@ impl Forwards {
         self.sent
     }
 
-    /// Whether `number` is news from `from`.
+    /// Records `number` as received from `from`, and returns whether it is higher than all earlier ones.
     fn take(&mut self, from: MemberId, number: u64) -> bool {
         let taken = self.taken.entry(from).or_default();
         let news = number > *taken || seeded::is(Bug::TakeForwardsAgain);
@@ -102,17 +103,30 @@ impl Forwards {
 }
 
 impl Raft {
-    /// Proposes `entries`, one command each, as one batch, taking from the iterator only what it admits.
+    /// Appends `entries` to the leader's log as one batch, with one command per entry, and starts replicating
+    /// them.
     ///
-    /// Stops when the uncommitted bytes reach their limit; pass `&mut iter` to keep the rest. At least one is
-    /// admitted, whatever its size, or the answer is an error. An empty iterator proposes nothing, `last <
-    /// first`.
+    /// The call stops consuming the iterator when
+    /// [`Config::uncommitted_bytes_max`](crate::Config::uncommitted_bytes_max) is reached. Pass `&mut iter`
+    /// to keep the remaining items. A successful call accepts at least one entry, regardless of its size. If
+    /// the iterator is empty, the result has `last < first`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NotLeader`] if this member is not the leader, [`ProposeError::Transferring`]
+    /// during a leader transfer, and [`ProposeError::TooManyRequests`] if too many entries are uncommitted or
+    /// unapplied.
     pub fn propose(&mut self, entries: impl IntoIterator<Item = Bytes>) -> Result<Proposed, ProposeError> {
         self.propose_within(self.config.apply_gap_max, entries)
     }
 
-    /// As [`propose`](Self::propose), for requests that relieve the server (lease revocation, compaction,
-    /// alarms): they are refused at twice the distance between commit and apply.
+    /// Works like [`propose`](Self::propose), but allows twice as many committed entries to be unapplied. It
+    /// is meant for requests that help an overloaded server, such as lease revocations, compactions and
+    /// alarms.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`propose`](Self::propose).
     pub fn propose_critical(
         &mut self,
         entries: impl IntoIterator<Item = Bytes>,
@@ -120,14 +134,19 @@ impl Raft {
         self.propose_within(self.config.apply_gap_max.saturating_mul(2), entries)
     }
 
-    /// Whether proposals go anywhere now: into the own log, or to a leader. If not, they had better wait.
+    /// Returns whether a leader is known and this member is not transferring leadership. If not, the caller
+    /// should queue its proposals instead of proposing or forwarding them.
     pub fn takes_proposals(&self) -> bool {
         self.leader.is_some() && self.transfer.is_none()
     }
 
-    /// Sends proposals to the leader. It may refuse or never see them; the caller notices by time only.
+    /// Forwards proposals to the leader. The message may be lost or rejected, which the caller can detect
+    /// only by a timeout.
     ///
-    /// Errors: there is no leader but this member; this member itself is too far behind with applying.
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NotLeader`] if no leader is known or this member is the leader itself, and
+    /// [`ProposeError::TooManyRequests`] if this member has too many committed entries left to apply.
     pub fn forward(&mut self, kind: EntryKind, data: Vec<Bytes>) -> Result<(), ProposeError> {
         match self.leader {
             Some(leader) if !self.is_leader() => {
@@ -142,14 +161,16 @@ impl Raft {
         }
     }
 
-    /// A follower passes on what its clients wrote. Refusals are silent: its clients time out.
+    /// Handles proposals that a follower has forwarded. Rejections are not reported, so the follower's
+    /// requests time out.
     pub(crate) fn handle_propose(&mut self, from: MemberId, number: u64, kind: EntryKind, data: Vec<Bytes>) {
         if !self.is_leader() || !self.peers.contains_key(&from) || !self.forwards.take(from, number) {
             return;
         }
         match kind {
             EntryKind::Normal => match &mut self.transfer {
-                // If it is in vain, the term goes on, and whoever passed this on would never take it for lost.
+                // Queue the proposals during a leader transfer. If the transfer fails, the term does not
+                // change, so the follower would have no sign that they were dropped.
                 Some(transfer) if transfer.forwarded.len() < FORWARDS_WAITING_MAX => {
                     transfer.forwarded.push(data)
                 }
@@ -183,6 +204,7 @@ impl Raft {
         Ok(Proposed { term: self.term, first, last })
     }
 
+    /// Checks that this member can accept a proposal, given a limit of `gap_max` unapplied entries.
     pub(crate) fn check_proposal(&self, gap_max: u64) -> Result<(), ProposeError> {
         if !self.is_leader() {
             return Err(ProposeError::NotLeader { leader: self.leader });
@@ -197,7 +219,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Adds an entry of the own term to the log and to the open write.
+    /// Appends an entry of the current term to the log and to the open write, and returns its index.
     pub(crate) fn append_entry(&mut self, kind: EntryKind, data: Bytes) -> LogIndex {
         let position = self.outbox.open();
         let entry = self.log.push(self.term, kind, data);
@@ -208,27 +230,33 @@ impl Raft {
         index
     }
 
-    /// Raises the commit index.
+    /// Raises the commit index to `index` and updates the proposal quota. Returns whether the index advanced.
     pub(crate) fn commit_to(&mut self, index: LogIndex) -> bool {
         let is_news = self.log.commit_to(index);
         self.settle_quota();
         is_news
     }
 
-    /// Gives back what entries held of the proposal quota that are committed and durable here.
+    /// Releases the proposal quota of the entries that are now both committed and durable on this member.
     pub(crate) fn settle_quota(&mut self) {
         let settled = self.log.commit().min(self.log.stable());
         if self.is_leader() && settled > self.settled {
             let bytes: u64 = self.log.range(self.settled.next(), settled).map(entry_bytes).sum();
-            assert!(bytes <= self.pending_bytes, "{bytes} bytes settled of {}", self.pending_bytes);
+            assert!(
+                bytes <= self.pending_bytes,
+                "cannot release {bytes} bytes of quota: {} are in use",
+                self.pending_bytes
+            );
             self.pending_bytes -= bytes;
             self.settled = settled;
         }
     }
 }
 
-/// Messages of followers that wait for the end of a transfer; each is a batch of what a turn had.
+/// The maximum number of forwarded messages that the leader queues during a leader transfer. Each message
+/// holds the proposals from one event-loop iteration of a follower.
 const FORWARDS_WAITING_MAX: usize = 1024;
 
-/// Room for a forward every microsecond for twelve days between starts, and for sixteen million starts.
+/// The number of low bits in a sequence number that count messages; the high bits hold the incarnation. This
+/// allows one message per microsecond for twelve days in each process run, and sixteen million restarts.
 const NUMBERS_PER_START_LOG2: u32 = 40;

@@ -1,12 +1,14 @@
-//! Majority arithmetic over the voters: what a quorum has reached, and whether an election is decided.
+//! Majority calculations over the voters: the highest value that a quorum has reached, and the result of an
+//! election.
 //!
-//! Membership changes one member at a time, so consecutive configurations always overlap and no joint quorum
-//! is needed (thesis §4.1). Counterpart of etcd raft's `quorum/majority.go`.
+//! Membership changes affect one member at a time, so the majorities of consecutive configurations always
+//! overlap and no joint quorum is needed (thesis §4.1). This module corresponds to `quorum/majority.go` in
+//! etcd's Raft library.
 
 use crate::seeded::{self, Bug};
 use crate::types::MemberId;
 
-/// State of an election.
+/// The result of counting the votes received so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VoteResult {
     Won,
@@ -14,13 +16,13 @@ pub(crate) enum VoteResult {
     Pending,
 }
 
-/// Members that make a majority of `voters`.
+/// Returns the size of a majority among `voters` voters.
 pub(crate) fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The greatest value that a majority of `voters` has reached; the default (zero) with no voters at all:
-/// nobody can acknowledge anything then.
+/// Returns the greatest value that a majority of `voters` has reached or exceeded. With no voters, it returns
+/// the default value (zero).
 pub(crate) fn reached<T: Ord + Copy + Default>(
     voters: &[MemberId],
     mut value_of: impl FnMut(MemberId) -> T,
@@ -37,7 +39,8 @@ pub(crate) fn reached<T: Ord + Copy + Default>(
     }
 }
 
-/// Counts `vote_of` each voter (`None`: not heard yet). With no voters an election cannot be won.
+/// Counts the votes. `vote_of` returns `None` for a voter that has not replied yet. With no voters, the
+/// election is lost.
 pub(crate) fn tally(voters: &[MemberId], mut vote_of: impl FnMut(MemberId) -> Option<bool>) -> VoteResult {
     let (mut granted, mut refused) = (0, 0);
     for &id in voters {
@@ -73,21 +76,21 @@ mod tests {
 
     cases! {
         majority_reaches {
-            nothing_of_nobody: (&[], 0);
-            its_own_alone: (&[12], 12);
+            zero_without_voters: (&[], 0);
+            the_value_of_a_single_voter: (&[12], 12);
             the_lower_of_two: (&[12, 5], 5);
-            nothing_of_two_if_one_has_nothing: (&[12, 0], 0);
+            zero_if_one_of_two_has_zero: (&[12, 0], 0);
             the_middle_of_three: (&[12, 5, 6], 6);
-            the_lower_of_two_when_the_third_has_nothing: (&[100, 101, 0], 100);
-            the_second_of_four: (&[1, 2, 3, 4], 2);
-            an_equal_pair: (&[7, 7, 1], 7);
+            the_lower_of_two_if_the_third_has_zero: (&[100, 101, 0], 100);
+            the_second_lowest_of_four: (&[1, 2, 3, 4], 2);
+            the_value_shared_by_two_of_three: (&[7, 7, 1], 7);
             the_middle_of_five: (&[101, 104, 103, 103, 99], 103);
             the_third_lowest_of_six: (&[1, 2, 3, 4, 5, 6], 3);
             the_middle_of_seven: (&[1, 2, 3, 4, 5, 6, 7], 4);
         }
     }
 
-    fn tally_of(votes: &str, expected: VoteResult) {
+    fn election_is(votes: &str, expected: VoteResult) {
         let vote = |id: MemberId| match votes.as_bytes()[id.0 as usize - 1] {
             b'y' => Some(true),
             b'n' => Some(false),
@@ -97,27 +100,27 @@ mod tests {
     }
 
     cases! {
-        tally_of {
-            nobody: ("", VoteResult::Lost);
-            one_yes: ("y", VoteResult::Won);
-            one_no: ("n", VoteResult::Lost);
-            one_silent: ("_", VoteResult::Pending);
-            two_split: ("yn", VoteResult::Lost);
-            two_with_one_silent: ("y_", VoteResult::Pending);
-            three_with_two_yes: ("yy_", VoteResult::Won);
-            three_split_and_one_silent: ("yn_", VoteResult::Pending);
-            three_with_two_no: ("nn_", VoteResult::Lost);
-            four_with_one_silent: ("yyn_", VoteResult::Pending);
-            four_split: ("ynny", VoteResult::Lost);
-            four_with_three_yes: ("yyyn", VoteResult::Won);
-            five_with_three_yes: ("yyy__", VoteResult::Won);
-            five_with_three_no: ("nynn_", VoteResult::Lost);
+        election_is {
+            lost_without_voters: ("", VoteResult::Lost);
+            won_with_one_of_one: ("y", VoteResult::Won);
+            lost_with_one_rejection_of_one: ("n", VoteResult::Lost);
+            pending_without_the_only_vote: ("_", VoteResult::Pending);
+            lost_with_a_split_of_two: ("yn", VoteResult::Lost);
+            pending_with_one_of_two: ("y_", VoteResult::Pending);
+            won_with_two_of_three: ("yy_", VoteResult::Won);
+            pending_with_a_tie_among_three: ("yn_", VoteResult::Pending);
+            lost_with_two_rejections_of_three: ("nn_", VoteResult::Lost);
+            pending_with_two_of_four_and_one_missing: ("yyn_", VoteResult::Pending);
+            lost_with_a_split_of_four: ("ynny", VoteResult::Lost);
+            won_with_three_of_four: ("yyyn", VoteResult::Won);
+            won_with_three_of_five: ("yyy__", VoteResult::Won);
+            lost_with_three_rejections_of_five: ("nynn_", VoteResult::Lost);
         }
     }
 
     proptest! {
         #[test]
-        fn reached_agrees_with_counting(values in proptest::collection::vec(0u64..20, 1..8)) {
+        fn majority_value_agrees_with_counting(values in proptest::collection::vec(0u64..20, 1..8)) {
             let ids = voters(values.len());
             let got = reached(&ids, |id| values[id.0 as usize - 1]);
             let count = |at_least: u64| values.iter().filter(|&&v| v >= at_least).count();
@@ -125,8 +128,8 @@ mod tests {
             prop_assert!(count(got + 1) < majority(ids.len()));
         }
 
-        /// Single changes need no joint quorum: whatever majorities two groups one voter apart form, they share a
-        /// member.
+        /// Any majorities of two configurations that differ by one voter share a member. This is why
+        /// single-member changes need no joint quorum.
         #[test]
         fn majorities_one_voter_apart_overlap(count in 1usize..9, order in any::<u64>()) {
             let larger = voters(count + 1);

@@ -1,15 +1,16 @@
-//! The member itself: its state, its completions and outputs. The rules it follows live in the files beside
-//! it.
+//! The [`Raft`] type: its state, constructors, completion callbacks and polled outputs.
+//!
+//! The protocol rules are methods of the same type in `step.rs`, `election.rs`, `propose.rs`, `replicate.rs`,
+//! `confchange.rs` and `read_index.rs`. A member moves between four roles:
 //!
 //! ```text
 //!                times out                 majority would vote           majority votes
 //!   Follower ---------------> PreCandidate --------------------> Candidate -----------> Leader
 //!      ^                           |                                 |                     |
 //!      +---------------------------+---------------------------------+---------------------+
-//!         a leader or a higher term appears; the election is lost; a quorum is no longer heard
+//!         a leader or a higher term appears; the election is lost; a quorum stops responding
 //! ```
-//! Thesis §3.3 and §9.6; counterpart of etcd raft's `raft.go`. Fields other files of this crate share are
-//! `pub(crate)`.
+//! See thesis §3.3 and §9.6. This module corresponds to `raft.go` in etcd's Raft library.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,7 @@ use crate::restore::{BOOTSTRAP_TERM, Promise, RestoreError, Restored, founding_c
 use crate::seeded::{self, Bug};
 use crate::types::{ConfState, Entry, EntryKind, HardState, LogIndex, LogPosition, MemberId, Term};
 
-/// One member's consensus state.
+/// The Raft state machine of one cluster member. The [crate documentation](crate) explains how to drive it.
 #[derive(Debug)]
 pub struct Raft {
     pub(crate) config: Config,
@@ -38,65 +39,75 @@ pub struct Raft {
     pub(crate) leader: Option<MemberId>,
     pub(crate) log: RaftLog,
     pub(crate) conf: ConfState,
-    /// The other members. Meaningful while leading.
+    /// The replication state of every other member. The values are meaningful only on the leader.
     pub(crate) peers: BTreeMap<MemberId, Progress>,
-    /// Answers to the current candidacy.
+    /// The replies received in the current election or pre-vote.
     pub(crate) votes: BTreeMap<MemberId, bool>,
-    /// Ticks since a leader was heard; for a leader, since it last checked its quorum.
+    /// The ticks since the last message from the leader. On the leader, the ticks since the last quorum
+    /// check.
     pub(crate) election_elapsed: u32,
-    /// Ticks after which this member campaigns; drawn anew with every term.
+    /// The value of `election_elapsed` at which this member campaigns. It is drawn again whenever the role or
+    /// the term changes.
     pub(crate) election_timeout: u32,
-    /// A wish to campaign that waits for committed configuration changes to be applied.
+    /// Whether an election is waiting for committed membership changes to be applied.
     pub(crate) campaign_wanted: bool,
     pub(crate) transfer: Option<Transfer>,
-    /// Leader: no configuration change lies behind this index.
+    /// On the leader, the highest index that may hold a membership change. No new change is accepted until
+    /// this index is applied.
     pub(crate) pending_conf_index: LogIndex,
-    /// Leader: bytes of entries appended and not yet both committed and durable here.
+    /// On the leader, the bytes of entries that are not yet both committed and durable on this member.
     pub(crate) pending_bytes: u64,
-    /// Leader: they begin behind this entry.
+    /// On the leader, the last entry that no longer counts toward `pending_bytes`.
     pub(crate) settled: LogIndex,
     pub(crate) reads: ReadRounds,
     pub(crate) forwards: Forwards,
+    /// Set while this member is recovering from the loss of acknowledged data.
     pub(crate) recovering: Option<Promise>,
-    /// Founding entries end here: equal on all members, so committed as soon as they are durable.
+    /// The last entry written by [`Raft::bootstrap`]. These entries are identical on all initial members, so
+    /// they are committed as soon as they are durable.
     founding_index: LogIndex,
-    /// The write that carries the current term and vote.
+    /// The position of the write that carries the current term and vote.
     hard_position: LogPosition,
     pub(crate) outbox: Outbox,
 }
 
-/// What a member is at the moment.
+/// The role of a member in its current term (thesis §3.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Answers a leader, or waits for one.
+    /// The member follows a leader, or is waiting for one. Learners always have this role.
     Follower,
-    /// Asks whether an election could succeed, without disturbing anybody.
+    /// The member is running a pre-vote to find out whether it could win an election.
     PreCandidate,
-    /// Stands for election in its term.
+    /// The member is requesting votes for its term.
     Candidate,
-    /// The only member that proposes in its term.
+    /// The member has won the election for its term, and is the only one that creates entries in it.
     Leader,
 }
 
-/// A handing over of leadership.
+/// A leader transfer in progress.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     pub(crate) to: MemberId,
+    /// The ticks since the transfer started.
     pub(crate) elapsed: u32,
-    /// What followers passed on meanwhile.
+    /// The batches of proposals that followers have forwarded since the transfer started.
     pub(crate) forwarded: Vec<Vec<Bytes>>,
 }
 
-/// Entries that are kept for a follower that is being sent a state, at most,
+/// The maximum number of entries retained for a follower that is receiving a snapshot.
 const FOLLOWING_ENTRIES_MAX: u64 = 1_000_000;
 
-/// and their bytes.
+/// The maximum total size of the entries retained for a follower that is receiving a snapshot.
 const FOLLOWING_BYTES_MAX: u64 = 256 << 20;
 
 impl Raft {
-    /// A member as it was when it stopped.
+    /// Creates a member from the state that was read from its disk. The member starts as a follower.
     ///
-    /// Errors: `restored` contradicts itself, or `config` is not valid.
+    /// To join an existing cluster as a new member, pass `Restored::default()`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`RestoreError`] if `config` is invalid or `restored` is inconsistent.
     pub fn new(config: Config, restored: Restored) -> Result<Self, RestoreError> {
         config.check().map_err(RestoreError::Config)?;
         restored.check()?;
@@ -110,7 +121,7 @@ impl Raft {
             starts,
             recovering,
         } = restored;
-        // The commit found is a hint that may be older than the state built from it.
+        // The stored commit index is only a hint, and can be older than the applied state.
         let commit = hard_state.commit.max(applied);
         let mut raft = Self {
             random: Pcg::new(config.seed, config.id.0),
@@ -142,10 +153,16 @@ impl Raft {
         Ok(raft)
     }
 
-    /// A founding member of a new cluster. Its log begins with one entry per founder, `context` and all, in
-    /// term 1; each founder must be given the same list.
+    /// Creates an initial member of a new cluster.
     ///
-    /// Errors: `config` is not valid, or names a member that is not among the founders.
+    /// `initial_members` lists the ID and the [`ConfChange::context`](crate::ConfChange::context) of every
+    /// voter. The log starts with one membership change for each of them, in term 1. Every initial member
+    /// must be given the same list.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RestoreError::NotAnInitialMember`] if the list does not contain `config.id`, and
+    /// [`RestoreError::Config`] if `config` is invalid.
     pub fn bootstrap(
         config: Config,
         founders: impl IntoIterator<Item = (MemberId, Bytes)>,
@@ -160,14 +177,15 @@ impl Raft {
         for change in &changes {
             raft.founding_index = raft.append_entry(EntryKind::ConfChange, change.encode());
         }
-        // In force at once: without it nobody could vote, and applying the entries will not change it.
+        // The initial configuration takes effect immediately, because no election is possible without voters.
+        // Applying the entries later does not change it.
         let conf = ConfState::new(changes.iter().map(|change| change.member), []);
         raft.outbox.conf_state(conf.clone());
         raft.switch_conf(conf);
         Ok(raft)
     }
 
-    /// A heartbeat interval has passed.
+    /// Advances the member's clock by one tick. Call this once per heartbeat interval.
     pub fn tick(&mut self) {
         match self.role {
             Role::Leader => self.tick_leader(),
@@ -175,7 +193,13 @@ impl Raft {
         }
     }
 
-    /// Every [`Append`] up to `position` is durable. Reports may skip positions; older ones are ignored.
+    /// Reports that every [`Append`] up to and including `position` is durable.
+    ///
+    /// Reports may skip positions. A report that does not advance the durable position is ignored.
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`poll_append`](Self::poll_append) has not returned `position` yet.
     pub fn persisted(&mut self, position: LogPosition) {
         if !self.outbox.persisted(position) {
             return;
@@ -197,8 +221,13 @@ impl Raft {
         }
     }
 
-    /// Everything up to `index`, handed out by [`poll_committed`](Self::poll_committed) or standing for a
-    /// snapshot, has taken effect.
+    /// Reports that all entries up to `index` have been applied, either from
+    /// [`poll_committed`](Self::poll_committed) or by installing a snapshot.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `index` is lower than in an earlier report, or higher than the last entry that was returned
+    /// for applying or covered by a snapshot.
     pub fn applied(&mut self, index: LogIndex) {
         self.log.applied_to(index);
         if self.campaign_wanted {
@@ -206,131 +235,148 @@ impl Raft {
         }
     }
 
-    /// Entries up to `upto` are in a state that can be sent as a snapshot. Forgets those no slow follower may
-    /// want: the last few are kept within the limits of the configuration, none when there is no other
-    /// member.
+    /// Discards applied entries up to `upto` from memory. The caller must be able to send a snapshot that
+    /// covers them.
+    ///
+    /// The newest of these entries are retained for slow followers, up to [`Config::kept_entries_max`] and
+    /// [`Config::kept_bytes_max`]. None are retained if the cluster has no other member.
     pub fn compact(&mut self, upto: LogIndex) {
         let keep = if self.peers.is_empty() { 0 } else { self.config.kept_entries_max };
         self.log.compact(upto, keep, self.config.kept_bytes_max);
     }
 
-    /// The same while a follower is on its way to the state at `index`: what comes behind that is kept, as far as memory
-    /// allows, or the follower would need another state as soon as it has this one, and so on for ever.
+    /// Works like [`compact`](Self::compact), but also retains the entries after `index`, where a snapshot
+    /// that a follower is receiving ends.
+    ///
+    /// Without those entries, the follower would need another snapshot as soon as it had installed this one,
+    /// and might never catch up. At most 1,000,000 entries or 256 MiB are retained for this purpose.
     pub fn compact_behind(&mut self, upto: LogIndex, index: LogIndex) {
         let wanted = upto.since(index.min(upto)).min(FOLLOWING_ENTRIES_MAX);
         self.log.compact(upto, wanted.max(self.config.kept_entries_max), FOLLOWING_BYTES_MAX);
     }
 
-    /// The next write, if any. Writes are taken in order and may be in flight together.
+    /// Returns the next write for the WAL, if there is one. Writes must be carried out in order, and several
+    /// may be in flight at once.
     pub fn poll_append(&mut self) -> Option<Append> {
         self.outbox.poll_append(self.hard_state())
     }
 
-    /// The next message that may leave now. Urgent ones come first; a transport may not let them queue behind
-    /// others.
+    /// Returns the next message that is ready to send.
+    ///
+    /// [Urgent](Payload::is_urgent) messages are returned first, and the transport must not queue them behind
+    /// other messages.
     pub fn poll_message(&mut self) -> Option<Message> {
         self.flush_reads();
         self.outbox.poll_message()
     }
 
-    /// The next committed entries, consecutive, each handed out once; at most `bytes_max` of data, but at
-    /// least one.
+    /// Returns the next committed entries to apply, if there are any. Each entry is returned once, in log
+    /// order.
+    ///
+    /// A batch holds at most `bytes_max` bytes, but always at least one entry.
     pub fn poll_committed(&mut self, bytes_max: u64) -> Option<Vec<Entry>> {
         self.log.next_committed(bytes_max)
     }
 
-    /// The next confirmation of reads.
+    /// Returns the next confirmed read round, if there is one. See [`read_index`](Self::read_index).
     pub fn poll_read(&mut self) -> Option<ReadState> {
         self.outbox.poll_read()
     }
 
-    /// The next follower that needs a snapshot: answer with [`begin_snapshot`](Self::begin_snapshot), or with
-    /// [`snapshot_status`](Self::snapshot_status) if there is none to give.
+    /// Returns the next follower that needs a snapshot.
+    ///
+    /// The caller responds with [`begin_snapshot`](Self::begin_snapshot), or reports a failure with
+    /// [`snapshot_status`](Self::snapshot_status) if it cannot provide one.
     pub fn poll_snapshot_request(&mut self) -> Option<MemberId> {
         self.outbox.poll_snapshot_request()
     }
 
-    /// The current term.
+    /// Returns the current term.
     pub fn term(&self) -> Term {
         self.term
     }
 
-    /// The current role.
+    /// Returns the current role.
     pub fn role(&self) -> Role {
         self.role
     }
 
-    /// Whether this member leads.
+    /// Returns whether this member is the leader of its current term.
     pub fn is_leader(&self) -> bool {
         self.role == Role::Leader
     }
 
-    /// Whether this member lost what it had acknowledged and has not seen it all again.
+    /// Returns whether this member has lost acknowledged data and has not caught up yet. See
+    /// [`Restored::recovering`].
     pub fn is_recovering(&self) -> bool {
         self.recovering.is_some()
     }
 
-    /// The leader, as far as known.
+    /// Returns the leader of the current term, if it is known.
     pub fn leader(&self) -> Option<MemberId> {
         self.leader
     }
 
-    /// Term, vote and commit as the next write will carry them.
+    /// Returns the current term, vote and commit index, which may not be durable yet.
     pub fn hard_state(&self) -> HardState {
         HardState { term: self.term, vote: self.vote, commit: self.log.commit() }
     }
 
-    /// The members as of the last applied change.
+    /// Returns the membership as of the last applied change.
     pub fn conf_state(&self) -> &ConfState {
         &self.conf
     }
 
-    /// The last entry known committed.
+    /// Returns the index of the last entry that this member knows to be committed.
     pub fn commit_index(&self) -> LogIndex {
         self.log.commit()
     }
 
-    /// The last entry reported applied.
+    /// Returns the index of the last entry that was reported to [`applied`](Self::applied).
     pub fn applied_index(&self) -> LogIndex {
         self.log.applied()
     }
 
-    /// The last entry, committed or not.
+    /// Returns the index of the last entry in the log, whether or not it is committed.
     pub fn last_index(&self) -> LogIndex {
         self.log.last_index()
     }
 
-    /// Entries up to here are durable on this member. A leader's others may have committed more.
+    /// Returns the index of the last entry that is durable on this member. The commit index can be higher,
+    /// because the other members can form a majority without this one.
     pub fn durable_index(&self) -> LogIndex {
         self.log.stable()
     }
 
-    /// Leader: what fills [`Config::uncommitted_bytes_max`].
+    /// Returns the bytes that count toward [`Config::uncommitted_bytes_max`]. The value is meaningful only on
+    /// the leader.
     pub fn pending_bytes(&self) -> u64 {
         self.pending_bytes
     }
 
-    /// The first entry still in memory.
+    /// Returns the index of the first entry that has not been compacted.
     pub fn first_index(&self) -> LogIndex {
         self.log.first_index()
     }
 
-    /// The term of entry `index`, if it is in memory or just before what is.
+    /// Returns the term of the entry at `index`, or `None` unless that entry is in memory or is the last
+    /// compacted one.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.log.term(index)
     }
 
-    /// Whether an entry of the own term is committed: the leader then knows of every committed entry.
+    /// Returns whether this member is the leader and has committed an entry in its term. Only then does its
+    /// commit index cover every entry that earlier leaders committed.
     pub(crate) fn has_committed_in_term(&self) -> bool {
         self.is_leader() && self.log.matches(self.log.commit(), self.term)
     }
 
-    /// Moves to `term` with `vote`; both go out with the write now open.
+    /// Sets the term and the vote. If either changes, a write is opened to persist them.
     pub(crate) fn set_hard_state(&mut self, term: Term, vote: Option<MemberId>) {
-        assert!(term >= self.term, "term {term} after {}", self.term);
+        assert!(term >= self.term, "the term cannot decrease to {term} from {}", self.term);
         assert!(
             term > self.term || self.vote.is_none() || self.vote == vote,
-            "second vote in term {term}: {:?} after {:?}",
+            "second vote in term {term}: voting for {:?} after voting for {:?}",
             vote,
             self.vote
         );
@@ -341,25 +387,26 @@ impl Raft {
         self.hard_position = self.outbox.open();
     }
 
-    /// Sends at once. For messages that promise nothing.
+    /// Queues a message immediately. Use this for messages that do not depend on durable state.
     pub(crate) fn send(&mut self, to: MemberId, payload: Payload) {
         let message = self.message(to, payload);
         self.outbox.send(message);
     }
 
-    /// Sends once everything written so far is durable. For messages that rest on the log.
+    /// Queues a message once all writes so far are durable. Use this for messages that depend on the log.
     pub(crate) fn send_durable(&mut self, to: MemberId, payload: Payload) {
         let message = self.message(to, payload);
         self.send_after(self.outbox.tail(), message);
     }
 
-    /// Sends once the term is durable. For messages that rest on nothing else, so that they never wait for
-    /// entries.
+    /// Queues a message once the current term and vote are durable. Use this for messages that do not depend
+    /// on the log, so that they do not wait for later writes of entries.
     pub(crate) fn send_in_term(&mut self, to: MemberId, payload: Payload) {
         let message = self.message(to, payload);
         self.send_after(self.hard_position, message);
     }
 
+    /// Queues `message` once the write at `position` is durable.
     pub(crate) fn send_after(&mut self, position: LogPosition, message: Message) {
         if position <= self.outbox.durable() || self.is_hasty(&message) {
             self.outbox.send(message);
@@ -368,7 +415,7 @@ impl Raft {
         }
     }
 
-    /// Whether a seeded mistake lets it leave before what it rests on is durable.
+    /// Returns whether an active seeded bug sends `message` before the state that it depends on is durable.
     fn is_hasty(&self, message: &Message) -> bool {
         let bug = match message.payload {
             Payload::VoteReply { .. } => Bug::VoteBeforeDurable,

@@ -1,18 +1,23 @@
-//! Linearizable reads without writes (thesis §6.4, "ReadIndex"), by round numbers.
+//! Linearizable reads that do not write to the log (ReadIndex, thesis §6.4).
 //!
-//! 1. Reads that arrive together join the open round.
-//! 2. The round is closed with the commit index of that moment; from then on every append and heartbeat
-//!    carries its number. Under write load that costs no message; when idle, one heartbeat per follower.
-//! 3. A follower echoes the number it was sent. When a majority of voters has echoed `r`, the leader was
-//!    still the leader after `r` was closed, so every round up to `r` is confirmed.
+//! Reads are confirmed in numbered batches called *read rounds*:
 //!
-//! A number is never used twice, also not for a retry: etcd #20418 was a stale read after one was. An echo
-//! counts only in the leader's own term, learners and recovering members never count, and nothing is
-//! confirmed before the leader has committed in its own term (etcd #7331): until then it may not know of all
-//! committed entries.
+//! 1. A new read joins the open round.
+//! 2. The leader closes the round and records its current commit index. From then on, every `Append` and
+//!    `Heartbeat` carries that round number or a later one. Under write load this needs no extra messages; an
+//!    idle leader sends one heartbeat to each voter.
+//! 3. Each follower echoes the number that it received. When a majority of the voters has echoed `r`, this
+//!    member was still the leader after round `r` was closed, so every round up to `r` is confirmed.
+//!
+//! A follower numbers its own rounds and sends the leader one `ReadIndex` request for each. The request joins
+//! the leader's open round.
+//!
+//! A round number is never reused, not even for a retry; such reuse caused the stale read in etcd #20418. An
+//! echo counts only in the leader's current term, and never from a learner or a recovering member. No round
+//! is confirmed before the leader has committed an entry in its term, because its commit index may be stale
+//! until then (etcd #7331).
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 
 use crate::message::Payload;
 use crate::quorum;
@@ -20,67 +25,63 @@ use crate::raft::{Raft, Role};
 use crate::seeded::{self, Bug};
 use crate::types::{LogIndex, MemberId, ReadRound};
 
-/// A confirmation: every read that was given `round` *or an earlier one* may be served once `index` is
-/// applied.
+/// The confirmation of a read round. Every read in `round` *or an earlier round* may be served once `index`
+/// has been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadState {
-    /// The newest round confirmed.
+    /// The newest round that is confirmed.
     pub round: ReadRound,
-    /// What those reads must see at least.
+    /// The index that must be applied before the reads are served.
     pub index: LogIndex,
 }
 
-/// Why no read can be confirmed now; ask again later.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why a linearizable read cannot be started now. The caller can retry later.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// No leader is known.
+    #[error("no leader is known")]
     NoLeader,
-    /// This member has lost acknowledged data and does not know yet what it missed.
+    /// This member has lost acknowledged data and has not caught up yet.
+    #[error("this member is recovering from data loss")]
     Recovering,
 }
 
-impl fmt::Display for ReadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NoLeader => "no leader",
-            Self::Recovering => "recovering from damaged data",
-        })
-    }
-}
-
-impl std::error::Error for ReadError {}
-
-/// Rounds open, closed and waiting for their quorum.
+/// The open read round, and the closed rounds that are waiting for a quorum.
 #[derive(Debug, Default)]
 pub(crate) struct ReadRounds {
-    /// The newest closed round; the open one is the next.
+    /// The newest closed round. The open round has the next number.
     closed: ReadRound,
     open: Readers,
     pending: VecDeque<Pending>,
 }
 
-/// Who waits for a round.
+/// The members that are waiting for a round to be confirmed.
 #[derive(Debug, Default)]
 struct Readers {
+    /// Whether this member has reads of its own in the round.
     local: bool,
-    /// The newest round of each asking member; confirming it confirms its earlier ones.
+    /// The newest round that each follower has requested. Confirming it also confirms that follower's earlier
+    /// rounds.
     remote: BTreeMap<MemberId, ReadRound>,
 }
 
+/// A closed round that a majority has not echoed yet.
 #[derive(Debug)]
 struct Pending {
     round: ReadRound,
+    /// The commit index when the round was closed.
     index: LogIndex,
     readers: Readers,
 }
 
 impl ReadRounds {
-    /// Rounds of a member that was started `starts` times before.
+    /// Creates the state for a member that has been started `incarnation` times before.
     pub(crate) fn new(starts: u64) -> Self {
-        // Not zero: a recovering member echoes that, and nobody else may.
+        // Numbering starts at one, because an echo of zero indicates a recovering member.
         Self { closed: ReadRound((starts << ROUNDS_PER_START_LOG2) + 1), ..Self::default() }
     }
 
+    /// Adds a local read to the open round, and returns the number of that round.
     fn join(&mut self) -> ReadRound {
         self.open.local = true;
         if seeded::is(Bug::JoinAskedRound) { self.closed } else { self.closed.next() }
@@ -90,7 +91,8 @@ impl ReadRounds {
         self.open.local || !self.open.remote.is_empty()
     }
 
-    /// Closes the open round if somebody waits for it and the list of unconfirmed rounds has room.
+    /// Closes the open round at commit index `index`, unless it has no readers or [`PENDING_MAX`] rounds are
+    /// already waiting.
     fn close(&mut self, index: LogIndex) {
         if !self.is_wanted() || self.pending.len() == PENDING_MAX {
             return;
@@ -103,7 +105,8 @@ impl ReadRounds {
         });
     }
 
-    /// Leadership is lost: what waits here will be asked again, of somebody else.
+    /// Discards the closed rounds and the followers' requests when this member stops being leader. The
+    /// readers retry with the next leader.
     pub(crate) fn drop_all(&mut self) {
         self.pending.clear();
         self.open.remote.clear();
@@ -115,11 +118,17 @@ impl ReadRounds {
 }
 
 impl Raft {
-    /// Asks for the index a linearizable read arriving now must see. [`poll_read`](Self::poll_read) answers.
+    /// Starts a linearizable read and returns its round. [`poll_read`](Self::poll_read) later reports the
+    /// index that must be applied before the read is served.
     ///
-    /// One call serves any number of reads that are waiting. The answer may never come: a change of term or
-    /// leader forgets unconfirmed rounds, and messages get lost. The caller asks again on its own timer and
-    /// gets a new round.
+    /// One call is enough for all reads that are waiting at that moment. The confirmation may never arrive,
+    /// because messages can be lost and a leader change discards unconfirmed rounds. The caller retries after
+    /// a timeout of its own, and receives a new round.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ReadError::Recovering`] if this member is recovering from data loss, and
+    /// [`ReadError::NoLeader`] if no leader is known.
     pub fn read_index(&mut self) -> Result<ReadRound, ReadError> {
         if self.recovering.is_some() {
             return Err(ReadError::Recovering);
@@ -135,7 +144,7 @@ impl Raft {
         Ok(round)
     }
 
-    /// Leader: `from` asks on behalf of its own readers.
+    /// On the leader, adds the `ReadIndex` request of follower `from` to the open round.
     pub(crate) fn handle_read_index(&mut self, from: MemberId, round: ReadRound) {
         if !self.peers.contains_key(&from) {
             return;
@@ -145,14 +154,17 @@ impl Raft {
         self.advance_reads();
     }
 
-    /// Follower: the leader has confirmed `round`, which is one of ours.
+    /// On a follower, handles the leader's confirmation of `round`. A round that this member has not
+    /// requested yet is ignored.
     pub(crate) fn handle_read_index_reply(&mut self, round: ReadRound, index: LogIndex) {
         if round <= self.reads.closed {
             self.outbox.confirm_read(ReadState { round, index });
         }
     }
 
-    /// Called before messages leave: sends what the waiting reads need.
+    /// Queues the messages that waiting reads need: heartbeats on the leader, or a `ReadIndex` request on a
+    /// follower. It runs whenever the caller polls for messages, so reads that arrive before then share a
+    /// round.
     pub(crate) fn flush_reads(&mut self) {
         if self.role == Role::Leader {
             if self.reads.pending.is_empty() {
@@ -168,14 +180,16 @@ impl Raft {
         }
     }
 
-    /// Closes the open round so that the messages about to be made carry it.
+    /// Closes the open round, so that the next messages carry its number. It has no effect until the leader
+    /// has committed an entry in its term.
     pub(crate) fn close_round(&mut self) {
         if self.has_committed_in_term() {
             self.reads.close(self.log.commit());
         }
     }
 
-    /// Something that reads wait for has happened: a first commit, an echo, a smaller quorum.
+    /// Confirms the reads that can proceed after a follower's request, the first commit of the term, or a
+    /// membership change. A single voter needs no echoes, so it closes the open round immediately.
     pub(crate) fn advance_reads(&mut self) {
         if self.conf.voters == [self.config.id] {
             self.close_round();
@@ -183,7 +197,7 @@ impl Raft {
         self.confirm_reads();
     }
 
-    /// Confirms all rounds a majority has echoed.
+    /// Confirms every round that a majority of the voters has echoed.
     pub(crate) fn confirm_reads(&mut self) {
         if self.reads.pending.is_empty() {
             return;
@@ -197,7 +211,8 @@ impl Raft {
             }
         });
         while self.reads.pending.front().is_some_and(|pending| pending.round <= echoed) {
-            let Pending { round, index, readers } = self.reads.pending.pop_front().expect("front exists");
+            let Pending { round, index, readers } =
+                self.reads.pending.pop_front().expect("the queue is not empty");
             if readers.local {
                 self.outbox.confirm_read(ReadState { round, index });
             }
@@ -207,7 +222,7 @@ impl Raft {
         }
     }
 
-    /// Sends a heartbeat to each voter that has not been sent the newest unconfirmed round by other means.
+    /// Sends a heartbeat to each voter that has not been sent the newest unconfirmed round yet.
     fn spread_round(&mut self) {
         let Some(newest) = self.reads.pending.back().map(|pending| pending.round) else { return };
         let behind = |(id, progress): (&MemberId, &crate::progress::Progress)| {
@@ -220,8 +235,10 @@ impl Raft {
     }
 }
 
-/// Room for a round every microsecond for twelve days between starts, and for sixteen million starts.
+/// The number of low bits in a round number that count rounds; the high bits hold the incarnation. This
+/// allows one round per microsecond for twelve days in each process run, and sixteen million restarts.
 const ROUNDS_PER_START_LOG2: u32 = 40;
 
-/// Unconfirmed rounds kept apart; beyond it reads go on joining the open round.
+/// The maximum number of closed, unconfirmed rounds. At this limit the open round stays open, and new reads
+/// keep joining it.
 const PENDING_MAX: usize = 64;

@@ -1,8 +1,11 @@
-//! Keeping logs equal: the leader's pipelined appends, the follower's consistency check, conflict hints, the
-//! commit rule.
+//! Log replication: the leader's pipelined `Append` messages, the follower's consistency check and conflict
+//! hints, snapshots, and the commit rule.
 //!
-//! Thesis §3.5 and §3.6.2, pipelining and parallel disk writes §10.2.1. The leader sends entries while it
-//! writes them; its own copy counts, like a follower's, when durable.
+//! The rules are in thesis §3.5 and §3.6.2. Pipelining and parallel disk writes are in §10.2.1: the leader
+//! sends entries while it is still writing them, and its own copy counts toward a quorum only when it is
+//! durable, like a follower's.
+//!
+//! This module also decides when a member that lost acknowledged data has finished recovering.
 
 use crate::log::{RaftLog, entry_bytes};
 use crate::message::{AppendOutcome, Payload};
@@ -13,7 +16,8 @@ use crate::seeded::{self, Bug};
 use crate::types::{Entry, LogIndex, MemberId, ReadRound, SnapshotMeta, Term};
 
 impl Raft {
-    /// Messages to `peer` are being lost.
+    /// Reports that messages to `peer` may have been lost. The leader stops pipelining to it and probes its
+    /// log again.
     pub fn report_unreachable(&mut self, peer: MemberId) {
         if let Some(progress) = self.peers.get_mut(&peer)
             && progress.state == ProgressState::Replicate
@@ -22,11 +26,14 @@ impl Raft {
         }
     }
 
-    /// A snapshot for `to`, asked for by [`poll_snapshot_request`](Self::poll_snapshot_request), is pinned;
-    /// the driver streams it and sends the message this emits with it. False if it is no longer wanted.
+    /// Starts sending the snapshot that [`poll_snapshot_request`](Self::poll_snapshot_request) requested for
+    /// `to`. This queues a `Snapshot` message, which the caller sends together with the snapshot's data.
     ///
-    /// Until [`snapshot_status`](Self::snapshot_status) tells how that ended, or `to` itself shows that it
-    /// has caught up, nothing else is sent to it.
+    /// Returns `false` if the snapshot is no longer needed, or if the entries that follow it have been
+    /// compacted.
+    ///
+    /// The leader sends no entries to `to` until [`snapshot_status`](Self::snapshot_status) reports the
+    /// result or `to` acknowledges an index from which replication can continue.
     pub fn begin_snapshot(&mut self, to: MemberId, meta: SnapshotMeta) -> bool {
         let wanted = self.is_leader()
             && self.peers.get(&to).is_some_and(|peer| peer.state == ProgressState::Snapshot)
@@ -37,8 +44,11 @@ impl Raft {
         wanted
     }
 
-    /// Streaming a snapshot to `peer` has ended: it arrived up to the given index, or it failed. That it is
-    /// installed, the peer says itself.
+    /// Reports the result of sending a snapshot to `peer`. `sent` is the snapshot's last index, or `None` if
+    /// sending failed.
+    ///
+    /// This does not advance the peer's match index. The peer acknowledges the snapshot itself once it is
+    /// installed.
     pub fn snapshot_status(&mut self, peer: MemberId, sent: Option<LogIndex>) {
         if let Some(progress) = self.peers.get_mut(&peer)
             && progress.state == ProgressState::Snapshot
@@ -47,12 +57,14 @@ impl Raft {
         }
     }
 
-    /// Up to where `peer` is known to store the log; none if this member does not lead, or `peer` is no member.
+    /// Returns the last index that `peer` has acknowledged, or `None` if this member is not the leader or
+    /// `peer` is not one of its followers.
     pub fn matched(&self, peer: MemberId) -> Option<LogIndex> {
         self.peers.get(&peer).filter(|_| self.is_leader()).map(|progress| progress.match_index)
     }
 
-    /// Entries were added to the own log: they go to every follower with a free window.
+    /// Sends newly appended entries to the followers. The open read round is closed first, so that these
+    /// messages also confirm it.
     pub(crate) fn after_append(&mut self) {
         if self.peers.is_empty() {
             return;
@@ -61,7 +73,7 @@ impl Raft {
         self.broadcast_append();
     }
 
-    /// Entries or commit news for every follower that is not waiting.
+    /// Sends an `Append` with new entries or the commit index to every follower that is not paused.
     pub(crate) fn broadcast_append(&mut self) {
         let peers: Vec<MemberId> = self.peers.keys().copied().collect();
         for to in peers {
@@ -69,8 +81,10 @@ impl Raft {
         }
     }
 
-    /// Sends the next piece of the log to `to`; with nothing new to say only if `even_empty`. False if
-    /// nothing was sent.
+    /// Sends the next batch of entries to `to`, and returns whether a message was sent.
+    ///
+    /// A message without entries is sent only if `send_if_empty` is true. If the entries that `to` needs have
+    /// been compacted, this requests a snapshot instead.
     pub(crate) fn send_append(&mut self, to: MemberId, even_empty: bool) -> bool {
         let Some(progress) = self.peers.get_mut(&to) else { return false };
         if progress.is_paused() {
@@ -103,8 +117,11 @@ impl Raft {
         self.peers.values_mut().for_each(Progress::on_tick);
     }
 
-    /// A follower may have lost its log behind what it acknowledged in an earlier term, so no commit beyond
-    /// its match.
+    /// Sends a heartbeat to `to`.
+    ///
+    /// The commit index in the heartbeat is limited to the follower's match index. A heartbeat has no
+    /// consistency check, and beyond that index the follower's log may be missing entries or hold different
+    /// ones.
     pub(crate) fn send_heartbeat(&mut self, to: MemberId) {
         let round = self.reads.closed();
         let Some(progress) = self.peers.get_mut(&to) else { return };
@@ -115,6 +132,7 @@ impl Raft {
         self.send(to, Payload::Heartbeat { commit, round });
     }
 
+    /// On a follower, runs the consistency check, stores the entries if it passes, and replies.
     pub(crate) fn handle_append(
         &mut self,
         from: MemberId,
@@ -124,7 +142,7 @@ impl Raft {
         round: ReadRound,
     ) {
         if prev_index < self.log.commit() {
-            // Late or repeated. What is committed here equals the leader's log.
+            // The message is late or a duplicate. Committed entries are known to match the leader's log.
             self.reply_append(from, AppendOutcome::Matched { index: self.log.commit() }, round);
             return;
         }
@@ -146,11 +164,11 @@ impl Raft {
         self.reply_append(from, AppendOutcome::Matched { index: last_new }, round);
     }
 
-    /// Adds what the log lacks, first dropping what contradicts it. Entries it already has are not written
-    /// again.
+    /// Appends the entries that the log lacks, after truncating any entries that conflict with them. Entries
+    /// that the log already has are not written again.
     fn store(&mut self, mut entries: Vec<Entry>) {
         let Some(at) = self.log.find_conflict(&entries) else { return };
-        assert!(!self.is_leader(), "a leader's log is changed by nobody else, in term {}", self.term);
+        assert!(!self.is_leader(), "the leader of term {} must not store entries from a peer", self.term);
         let mut fresh = entries.split_off(at);
         if seeded::is(Bug::KeepConflict) {
             fresh.retain(|entry| entry.index > self.log.last_index());
@@ -167,13 +185,15 @@ impl Raft {
         self.log.written_at(position);
     }
 
-    /// Drops `from` and everything after it, here and on disk.
+    /// Removes the entry at `from` and all later entries, in memory and in the WAL.
     fn drop_from(&mut self, from: LogIndex) {
         self.outbox.open();
         self.log.truncate(from);
         self.outbox.truncate(from);
     }
 
+    /// Sends an `AppendReply` once all writes are durable. A recovering member marks the reply as not
+    /// counting and echoes round zero.
     pub(crate) fn reply_append(&mut self, to: MemberId, outcome: AppendOutcome, round: ReadRound) {
         let counting = self.recovering.is_none();
         let round = if counting { round } else { ReadRound(0) };
@@ -182,20 +202,22 @@ impl Raft {
 
     pub(crate) fn handle_heartbeat(&mut self, from: MemberId, commit: LogIndex, round: ReadRound) {
         if self.recovering.is_some() {
-            // What bounds the commit was acknowledged in an earlier life: this log may hold something else there.
+            // The leader limits `commit` to what this member acknowledged before it lost data. The log may
+            // now hold different entries there, so the commit index is ignored.
             self.send_in_term(from, Payload::HeartbeatReply { round: ReadRound(0) });
             return;
         }
-        // The bound was acknowledged by this member in this term, so the entries are here.
+        // `commit` is limited to what this member acknowledged in this term, so the log matches the leader's
+        // up to there.
         self.commit_to(commit.min(self.log.last_index()));
         self.send_in_term(from, Payload::HeartbeatReply { round });
     }
 
-    /// The state up to `meta` has been received whole.
+    /// Handles a snapshot whose data the caller has received completely.
     pub(crate) fn handle_snapshot(&mut self, from: MemberId, meta: SnapshotMeta) {
         let SnapshotMeta { index, term, .. } = meta;
         if index > self.log.commit() && self.log.matches(index, term) {
-            // The log already holds all of it: only the news that it is committed counts.
+            // The log already has every entry that the snapshot covers, so only the commit index changes.
             self.commit_to(index);
         } else if index > self.log.commit() {
             let position = self.outbox.open();
@@ -208,13 +230,19 @@ impl Raft {
         self.reply_append(from, AppendOutcome::Matched { index: commit }, ReadRound(0));
     }
 
-    /// A recovering member counts again once it has everything it may ever have promised, and knows it
-    /// committed; or follows a leader of a later term up to a committed entry of that term. Such a leader was elected
-    /// without this member and has all that was committed before, so what it lacks of the promise never will be: a group
-    /// that is only read from would otherwise wait for ever for its log to grow as long.
+    /// Ends recovery if this member can no longer be missing a committed entry that it once acknowledged.
+    /// That is true in either of two cases:
     ///
-    /// It may have voted in this term and forgotten for whom. The term has its leader now, so a vote for that one
-    /// harms nobody, and bars every other.
+    /// - The term has reached the [`RecoveryTarget`](crate::RecoveryTarget), and the log matches the leader's
+    ///   and is committed up to the target's index.
+    /// - The member has committed an entry of the current term, and that term is later than the target's. The
+    ///   leader was then elected without this member's vote and has every entry committed before, so any
+    ///   acknowledged entry that the leader lacks will never be committed. Without this case, recovery in a
+    ///   cluster without writes would wait forever for the log to reach the target.
+    ///
+    /// The member may also have voted in the current term and lost that vote. It therefore records a vote for
+    /// the current leader. This is harmless because the election is decided, and it prevents a vote for any
+    /// other candidate.
     fn leave_recovery(&mut self, matched: LogIndex, leader_commit: LogIndex) {
         let Some(promise) = self.recovering else { return };
         let has_all = self.term >= promise.term && matched.min(leader_commit) >= promise.index;
@@ -243,10 +271,11 @@ impl Raft {
         progress.counting = counting;
         progress.round_acked = progress.round_acked.max(round.min(newest_round));
         match outcome {
-            // Nobody can hold more of this term than its leader; damage, so not believed.
+            // No follower can match more than the leader's whole log, so the message is corrupt.
             AppendOutcome::Matched { index } if index > last => {}
             AppendOutcome::Matched { index } => self.on_matched(from, index, counts_again),
             AppendOutcome::Rejected { prev_index, hint_index, hint_term } => {
+                // Skip the leader's entries whose term is too high to match the follower's log.
                 let hint = match hint_term {
                     Term(0) => hint_index,
                     term => self.log.find_conflict_by_term(hint_index.min(last), term).0,
@@ -262,21 +291,26 @@ impl Raft {
         self.confirm_reads();
     }
 
+    /// Handles the acknowledgement of `index` by `from`. `counts_again` is true if that follower has just
+    /// finished recovering, which can advance the commit index even if its match index is unchanged.
     fn on_matched(&mut self, from: MemberId, index: LogIndex, counts_again: bool) {
         let first = self.log.first_index();
-        let progress = self.peers.get_mut(&from).expect("caller found it");
-        // Others are late, or answer what was sent in an older term and compared nothing.
+        let progress = self.peers.get_mut(&from).expect("the caller checked that the peer exists");
+        // A lower index comes from a late reply, or from the reply to a message of an older term, for which
+        // the follower did not compare logs.
         let answers_probe = index >= progress.next.prev();
         let news = progress.on_matched(index);
         match progress.state {
             ProgressState::Probe if answers_probe => progress.become_replicate(),
-            // The log can be followed on from there, whichever snapshot or append brought it.
+            // Replication can continue from this index, whether the follower reached it through a snapshot or
+            // an `Append`.
             ProgressState::Snapshot if index.next() >= first => progress.become_replicate(),
             _ if !news && !counts_again => return,
             _ => {}
         }
         if !self.maybe_commit() {
-            // The answer may have opened a full window, or made commit news usable.
+            // The acknowledgement may have freed space in the window, or the follower may now have entries
+            // that it does not know are committed.
             while self.send_append(from, false) {}
             if self.peers.get(&from).is_some_and(|peer| peer.wants_commit(self.log.commit())) {
                 self.send_append(from, true);
@@ -291,8 +325,8 @@ impl Raft {
         let newest_round = self.reads.closed();
         let Some(progress) = self.peers.get_mut(&from).filter(|_| is_leader) else { return };
         progress.round_acked = progress.round_acked.max(round.min(newest_round));
-        // It lacks entries that may be on the way or lost, or it is recovering, as round zero tells, and may not hold
-        // what it once acknowledged: an append finds out.
+        // Send an `Append` to check the follower's log in two cases: it lacks entries, which may be in flight
+        // or lost, or it is recovering (shown by round zero) and may have lost entries that it acknowledged.
         let lacks_entries = progress.match_index < last || progress.state == ProgressState::Probe;
         let recovering = !progress.counting || round == ReadRound(0);
         if progress.on_alive() && (lacks_entries || recovering) {
@@ -301,8 +335,9 @@ impl Raft {
         self.confirm_reads();
     }
 
-    /// Commits what a majority holds durably, if it is of the own term (thesis §3.6.2). True, and everybody
-    /// told, if that is news.
+    /// Commits up to the last entry that is durable on a majority, provided that this entry is from the
+    /// current term (thesis §3.6.2). If the commit index advances, this notifies the followers and returns
+    /// `true`.
     pub(crate) fn maybe_commit(&mut self) -> bool {
         let own = self.config.id;
         let held = quorum::reached(&self.conf.voters, |id| {
@@ -326,7 +361,8 @@ impl Raft {
     }
 }
 
-/// What to send next. With a full window nothing: the message then only asks whether the window was lost.
+/// Returns the entries for the next `Append`. If the window is full, it returns none, and the empty message
+/// only checks whether the messages in the window were lost.
 fn next_entries(log: &RaftLog, progress: &Progress, bytes_max: u64) -> Vec<Entry> {
     if progress.window_is_full() { Vec::new() } else { log.batch(progress.next, log.last_index(), bytes_max) }
 }

@@ -1,7 +1,5 @@
-//! What a member is built from at start, and the checks that keep a damaged disk from becoming a wrong
-//! member.
-
-use std::fmt;
+//! The state from which a member starts, and the validation that keeps a member from starting with
+//! inconsistent data from a corrupt disk.
 
 use bytes::Bytes;
 
@@ -9,119 +7,112 @@ use crate::confchange::{ConfChange, ConfChangeOp};
 use crate::config::ConfigError;
 use crate::types::{ConfState, Entry, EntryKind, HardState, LogIndex, MemberId, NUMBER_MAX, Term};
 
-/// What was read back from disk, all of it durable. The default is a member that has never run.
+/// The durable state that the caller has read from disk. The default value describes a member that has never
+/// run.
 #[derive(Clone, Debug, Default)]
 pub struct Restored {
-    /// From the newest valid block.
+    /// The term, vote and commit index from the newest valid WAL block.
     pub hard_state: HardState,
-    /// The members as of `applied` or of a later entry that was applied once; the newest the disk holds.
+    /// The newest membership on disk. It is the membership as of `applied`, or as of a later entry that was
+    /// applied before the restart.
     pub conf_state: ConfState,
-    /// The last entry whose effect the restored state holds.
+    /// The index of the last entry that is included in the restored state machine.
     pub applied: LogIndex,
-    /// The entry just before `entries`: its index, zero for a log from its beginning.
+    /// The index of the entry just before `entries`, or zero if the log has never been compacted.
     pub boundary_index: LogIndex,
-    /// Its term.
+    /// The term of the entry at `boundary_index`.
     pub boundary_term: Term,
-    /// All valid entries after the boundary.
+    /// All valid entries after `boundary_index`, in order.
     pub entries: Vec<Entry>,
-    /// How often this member was started before. Scopes read rounds, so that an answer to an earlier life,
-    /// still on its way, is not taken for one to this life.
+    /// The number of times this member has been started before.
+    ///
+    /// It forms the high bits of read rounds and of the sequence numbers of forwarded proposals, so that a
+    /// delayed message from an earlier process run is not mistaken for one from this run.
     pub starts: u64,
-    /// Set when acknowledged data is damaged: the highest promise any valid block proves. The member takes
-    /// part in nothing that counts until it has matched a leader beyond it.
+    /// Set if data that this member may have acknowledged is corrupt. The value is the highest term and index
+    /// for which any valid WAL block gives evidence.
+    ///
+    /// The member then starts in the *recovering* state. It stores entries, but it does not vote, campaign,
+    /// serve linearizable reads or count toward a quorum until it has caught up with a leader.
     pub recovering: Option<Promise>,
 }
 
-/// An entry this member may have acknowledged in an earlier life.
+/// The highest term and index that a member may have acknowledged before it lost data. See
+/// [`Restored::recovering`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Promise {
-    /// Its term, or a later one it may have voted in.
+    /// The highest term in which the member may have acknowledged an entry or voted.
     pub term: Term,
-    /// Its index.
+    /// The highest index that the member may have acknowledged.
     pub index: LogIndex,
 }
 
-/// Why a member cannot be built: what was read contradicts itself, or the caller is mistaken about it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why a member cannot be created from the given settings and stored state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
-    /// The configuration is not valid.
+    /// The [`Config`](crate::Config) is invalid.
+    #[error("invalid Raft settings: {0}")]
     Config(ConfigError),
-    /// A term or index no log can reach.
+    /// A term or an index is greater than 2^62, which only corruption can cause.
+    #[error("the stored term or log index is out of range")]
     Absurd,
-    /// Entry `index` is not where it should be, or its term descends.
+    /// An entry's index is not consecutive, or its term is lower than that of the previous entry.
+    #[error("log entry {index} is out of order")]
     Disorder {
-        /// The index found.
+        /// The index stored in the offending entry.
         index: LogIndex,
     },
-    /// The log holds a term the hard state has not reached.
+    /// The last entry has a higher term than the hard state.
+    #[error("the last log entry has term {last_term}, but the hard state has only reached term {term}")]
     TermBeyondHardState {
-        /// The last entry's term.
+        /// The term of the last entry.
         last_term: Term,
-        /// The hard state's.
+        /// The term in the hard state.
         term: Term,
     },
-    /// A vote without a term, or for nobody.
+    /// The hard state has a vote in term zero or a vote for member ID zero.
+    #[error("the hard state has a vote in term zero or a vote for member ID zero")]
     BadVote,
-    /// Entries known committed are missing. With one voter this proves loss; in a group, where a commit index
-    /// may be ahead of the own disk, the caller lowers the hint to what it found.
+    /// The commit index is after the end of the log.
+    ///
+    /// With a single voter, this proves that entries were lost. With several voters, the commit index can
+    /// legitimately be ahead of this member's disk, so the caller must first lower it to the last entry.
+    #[error("entries up to {commit} are committed, but the log ends at {last}")]
     CommitBeyondLog {
-        /// The commit index found.
+        /// The commit index in the hard state.
         commit: LogIndex,
-        /// The last entry found.
+        /// The index of the last entry in the log.
         last: LogIndex,
     },
-    /// The state is ahead of the log.
+    /// The applied index is after the end of the log.
+    #[error("entries up to {applied} are applied, but the log ends at {last}")]
     AppliedBeyondLog {
-        /// The applied index.
+        /// The applied index of the restored state machine.
         applied: LogIndex,
-        /// The last entry found.
+        /// The index of the last entry in the log.
         last: LogIndex,
     },
-    /// Entries between the state and the log are missing.
+    /// Entries are missing between the applied index and the start of the log.
+    #[error("entries up to {applied} are applied, but the log starts after {boundary}")]
     AppliedBehindLog {
-        /// The applied index.
+        /// The applied index of the restored state machine.
         applied: LogIndex,
-        /// The entry before the first one found.
+        /// The index of the entry just before the start of the log.
         boundary: LogIndex,
     },
-    /// The member lists are not ascending or not disjoint.
+    /// The voter and learner lists are unsorted, contain duplicates, or overlap.
+    #[error("the stored voter and learner lists are unsorted, contain duplicates, or overlap")]
     BadConfState,
-    /// A configuration entry that cannot be read.
+    /// A membership change in the log cannot be decoded.
+    #[error("log entry {index} is a malformed membership change")]
     BadConfChange {
-        /// Its index.
+        /// The index of the malformed entry.
         index: LogIndex,
     },
-    /// A new cluster must count this member among its founders.
+    /// The member list passed to [`Raft::bootstrap`](crate::Raft::bootstrap) does not contain this member.
+    #[error("this member is not in the list of initial members")]
     NotAFounder,
 }
-
-impl fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Config(error) => write!(f, "configuration: {error}"),
-            Self::Absurd => f.write_str("a term or index beyond all reason"),
-            Self::Disorder { index } => write!(f, "entry {index} is out of order"),
-            Self::TermBeyondHardState { last_term, term } => {
-                write!(f, "the last entry is of term {last_term}, the hard state of term {term}")
-            }
-            Self::BadVote => f.write_str("a vote without a term, or for nobody"),
-            Self::CommitBeyondLog { commit, last } => {
-                write!(f, "entries up to {commit} are committed, the log ends at {last}")
-            }
-            Self::AppliedBeyondLog { applied, last } => {
-                write!(f, "entries up to {applied} are applied, the log ends at {last}")
-            }
-            Self::AppliedBehindLog { applied, boundary } => {
-                write!(f, "entries up to {applied} are applied, the log begins after {boundary}")
-            }
-            Self::BadConfState => f.write_str("the member lists are not ascending or not disjoint"),
-            Self::BadConfChange { index } => write!(f, "entry {index} is no membership change"),
-            Self::NotAFounder => f.write_str("this member is not among the founders"),
-        }
-    }
-}
-
-impl std::error::Error for RestoreError {}
 
 impl Restored {
     pub(crate) fn check(&self) -> Result<(), RestoreError> {
@@ -153,7 +144,8 @@ impl Restored {
         Ok(())
     }
 
-    /// Checks order and configuration entries; the last term found.
+    /// Checks that the entries are in order and that membership changes can be decoded. Returns the last term
+    /// in the log.
     fn check_entries(&self) -> Result<Term, RestoreError> {
         let (mut index, mut term) = (self.boundary_index, self.boundary_term);
         for entry in &self.entries {
@@ -169,8 +161,8 @@ impl Restored {
     }
 }
 
-/// The first entries of a new cluster, the same on every founding member: one change per founder, ascending,
-/// in [`BOOTSTRAP_TERM`].
+/// Returns the changes that form the first entries of a new cluster, one for each initial member. They are
+/// sorted by ID, so that every member builds the same log.
 pub(crate) fn founding_changes(mut founders: Vec<(MemberId, Bytes)>) -> Vec<ConfChange> {
     founders.sort_by_key(|(member, _)| *member);
     founders.dedup_by_key(|(member, _)| *member);
@@ -178,8 +170,8 @@ pub(crate) fn founding_changes(mut founders: Vec<(MemberId, Bytes)>) -> Vec<Conf
     founders.into_iter().map(change).collect()
 }
 
-/// The term of the founding entries; the first election is for the next one, as clients of etcd expect to
-/// see.
+/// The term of the entries that bootstrap a cluster. The first election is therefore in term 2, which is what
+/// etcd's clients expect to see.
 pub(crate) const BOOTSTRAP_TERM: Term = Term(1);
 
 #[cfg(test)]
@@ -206,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_on_disk_are_errors() {
+    fn inconsistent_stored_state_is_rejected() {
         let check = |damage: fn(&mut Restored), expected: Result<(), RestoreError>| {
             let mut restored = restored();
             damage(&mut restored);

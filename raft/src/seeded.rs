@@ -1,22 +1,22 @@
-//! Mistakes that can be compiled in, to see that the simulator finds them: a harness that finds none of them would find
-//! none of ours.
+//! Seeded bugs: deliberate faults that tests can switch on to verify that the simulator detects them.
 //!
-//! Without the feature `seeded-bugs` [`is`] is false at compile time and nothing of this remains in the program. With
-//! it a thread chooses one mistake at a time with `choose`.
+//! With the `seeded-bugs` feature, `choose` activates one bug at a time on the current thread. Without the
+//! feature, [`is`] returns the constant `false`, and the compiler removes the faulty code.
 
-/// A list of mistakes and the switch for them, for a crate with a feature `seeded-bugs`.
+/// Defines a `Bug` enum with the given variants, and the `choose` and `is` functions for it. The invoking
+/// crate must have a `seeded-bugs` feature.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! seeded_bugs {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// A mistake.
+        /// A deliberate fault that a test can activate.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Bug {
             $($(#[$doc])* $name,)*
         }
 
         impl Bug {
-            /// All of them.
+            /// Every seeded bug of this crate.
             pub const ALL: &'static [Bug] = &[$(Bug::$name,)*];
         }
 
@@ -25,19 +25,20 @@ macro_rules! seeded_bugs {
             static CHOSEN: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
         }
 
-        /// From now on this thread makes the mistake, or none.
+        /// Activates `bug` on the current thread, replacing the previous one. `None` restores correct
+        /// behaviour.
         #[cfg(feature = "seeded-bugs")]
         pub fn choose(bug: Option<Bug>) {
             CHOSEN.set(bug);
         }
 
-        /// Whether the mistake is to be made.
+        /// Returns whether `bug` is active on the current thread.
         #[cfg(feature = "seeded-bugs")]
         pub fn is(bug: Bug) -> bool {
             CHOSEN.get() == Some(bug)
         }
 
-        /// Never.
+        /// Always returns `false`, because the `seeded-bugs` feature is disabled.
         #[cfg(not(feature = "seeded-bugs"))]
         pub const fn is(_: Bug) -> bool {
             false
@@ -46,42 +47,43 @@ macro_rules! seeded_bugs {
 }
 
 seeded_bugs! {
-    /// A vote leaves before it is durable.
+    /// A voter sends its vote before the vote is durable.
     VoteBeforeDurable,
-    /// Votes are asked for before the own one is durable.
+    /// A candidate requests votes before its own vote is durable.
     AskBeforeDurable,
     /// A follower acknowledges entries that are not durable.
     AckUnwritten,
-    /// A start forgets for whom the last one voted.
+    /// A member forgets its vote when it restarts.
     ForgetVote,
-    /// A candidate gets the vote of a member that has more than it.
+    /// A voter grants its vote to a candidate whose log is less up to date than its own.
     IgnoreCompleteness,
-    /// Being asked whether an election could succeed moves a member to its term.
+    /// A pre-vote request raises the receiver's term.
     PreVoteRaisesTerm,
-    /// A member that hears its leader helps to replace it.
+    /// A member processes vote requests although it has an active leader.
     IgnoreLoyalty,
-    /// A leader that hears no majority goes on leading.
+    /// A leader does not step down when a majority stops responding.
     LeadWithoutQuorum,
-    /// The leader counts what its own disk does not have yet.
+    /// The leader counts its own entries toward a quorum before they are durable.
     CountUnwritten,
-    /// One member too few is a majority.
+    /// The quorum for commits and reads is one member smaller than a majority.
     CountMinority,
-    /// Entries of earlier terms are committed by counting.
+    /// The leader commits an entry from an earlier term by counting its replicas.
     CommitOlderTerm,
-    /// A follower commits what the leader has committed, whatever stands there in its own log.
+    /// Heartbeats carry the leader's full commit index, so a follower commits entries that may differ from
+    /// the leader's.
     HeartbeatCommitsAll,
-    /// Entries are taken on without looking at the term of the one before.
+    /// A follower accepts entries without checking the term of the preceding entry.
     SkipConsistencyCheck,
-    /// What contradicts the leader's log stays.
+    /// A follower keeps entries that conflict with the leader's log.
     KeepConflict,
-    /// An append that comes late or twice drops what followed it.
+    /// A late or duplicated `Append` truncates the entries after it.
     TruncateRepeated,
-    /// What is not committed is applied once it is durable here.
+    /// Entries are applied as soon as they are durable locally, even if they are not committed.
     ApplyUncommitted,
-    /// A read joins a round that is under way.
+    /// A read joins a round that has already been closed.
     JoinAskedRound,
-    /// The leader confirms reads without asking anybody.
+    /// The leader confirms reads without waiting for a quorum.
     ReadWithoutRound,
-    /// Writes passed on are taken as often as their message comes.
+    /// The leader proposes a forwarded write again for each duplicate of its message.
     TakeForwardsAgain,
 }

@@ -1,57 +1,58 @@
-//! A picture of a member for people and metrics; nothing decides by it.
+//! A point-in-time copy of a member's state, for diagnostics, metrics and tests. The protocol itself does not
+//! use it.
 
 use crate::progress::ProgressState;
 use crate::raft::{Raft, Role};
 use crate::types::{ConfState, HardState, LogIndex, MemberId};
 
-/// What a member is and knows.
+/// The state of a member, as returned by [`Raft::status`].
 #[derive(Clone, Debug)]
 pub struct Status {
-    /// This member.
+    /// The ID of this member.
     pub id: MemberId,
-    /// Its role.
+    /// The current role.
     pub role: Role,
-    /// The leader it follows.
+    /// The leader of the current term, if it is known.
     pub leader: Option<MemberId>,
-    /// Term, vote and commit.
+    /// The current term, vote and commit index.
     pub hard_state: HardState,
-    /// The last entry reported applied.
+    /// The index of the last entry that was reported as applied.
     pub applied: LogIndex,
-    /// The first entry in memory.
+    /// The index of the first entry that has not been compacted.
     pub first_index: LogIndex,
-    /// The last entry.
+    /// The index of the last entry in the log.
     pub last_index: LogIndex,
-    /// The last entry durable here.
+    /// The index of the last entry that is durable on this member.
     pub stable_index: LogIndex,
-    /// The members.
+    /// The current voters and learners.
     pub conf_state: ConfState,
-    /// Whom leadership is being handed to.
+    /// The target of the leader transfer in progress, if there is one.
     pub transferring_to: Option<MemberId>,
-    /// Whether it sits out until it has caught up with its own promises.
+    /// Whether this member has lost acknowledged data and has not caught up yet.
     pub recovering: bool,
-    /// The followers, ascending; empty unless this member leads.
+    /// The state of every other member, sorted by ID. The list is empty unless this member is the leader.
     pub followers: Vec<FollowerStatus>,
 }
 
-/// A follower as its leader sees it.
+/// The leader's replication state for one follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FollowerStatus {
-    /// Who.
+    /// The ID of the follower.
     pub id: MemberId,
-    /// The last entry it is known to store.
+    /// The index of the last entry that the follower has acknowledged.
     pub match_index: LogIndex,
-    /// The next entry to send.
+    /// The index of the next entry to send to the follower.
     pub next_index: LogIndex,
-    /// How entries are sent.
+    /// The replication mode.
     pub state: ProgressState,
-    /// Heard from since the last quorum check.
+    /// Whether the follower has responded since the last quorum check.
     pub active: bool,
-    /// Unanswered messages.
+    /// The number of unacknowledged `Append` messages in the window.
     pub inflight_count: usize,
 }
 
 impl Raft {
-    /// The picture now. Allocates; not for hot paths.
+    /// Returns a copy of the current state. It allocates, so avoid it on the request path.
     pub fn status(&self) -> Status {
         let follower = |(&id, progress): (&MemberId, &crate::progress::Progress)| FollowerStatus {
             id,

@@ -1,10 +1,9 @@
-//! A message arrives: is it sound, whose term is newer, and which rule it meets.
+//! The entry point for incoming messages. It validates each message, compares terms, and dispatches the
+//! message to its handler.
 //!
-//! Terms come first (thesis §3.3): a newer one is adopted, whatever the message says, with the exceptions
-//! that keep disruptive members out (§4.2.3, §9.6); an older one is old news. Only a message of the own term
-//! is dispatched.
-
-use std::fmt;
+//! The term is checked first (thesis §3.3). A higher term is adopted whatever the message type, except where
+//! that would let a disruptive member depose the leader (§4.2.3, §9.6). A message with a lower term never
+//! reaches a handler, although some are given a reply that carries the current term.
 
 use crate::confchange::ConfChange;
 use crate::message::{AppendOutcome, Message, Payload};
@@ -12,33 +11,28 @@ use crate::raft::Raft;
 use crate::seeded::{self, Bug};
 use crate::types::{Entry, EntryKind, LogIndex, MemberId, NUMBER_MAX, SnapshotMeta, Term};
 
-/// Why a message was not accepted: the sender's fault, or the network's. The state is as before.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why an incoming message was rejected. The member's state is unchanged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StepError {
-    /// Addressed to another member, or sent by this one or nobody.
+    /// The message is addressed to another member, or its sender is this member or ID zero.
+    #[error("the message has the wrong receiver or an invalid sender")]
     Misdelivered,
-    /// Entries out of order or unreadable, or numbers no log can hold.
+    /// The message contains invalid entries, invalid snapshot metadata, or a term or index greater than 2^62.
+    #[error("the message is malformed")]
     Malformed,
-    /// Claims to lead a term that has another leader: election safety is broken.
+    /// The sender acts as the leader of a term that already has a different leader, which violates election
+    /// safety.
+    #[error("the message comes from a second leader of the current term")]
     SecondLeader,
 }
 
-impl fmt::Display for StepError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Misdelivered => "message for another member",
-            Self::Malformed => "malformed message",
-            Self::SecondLeader => "message from a second leader of the term",
-        })
-    }
-}
-
-impl std::error::Error for StepError {}
-
 impl Raft {
-    /// A message has arrived.
+    /// Processes a message from another member.
     ///
-    /// Errors leave the state as it was; none of them is this member's fault.
+    /// # Errors
+    ///
+    /// Returns a [`StepError`] if the message is misaddressed, is malformed, or comes from a second leader of
+    /// the current term. The fault lies with the sender or the network, and this member's state is unchanged.
     pub fn step(&mut self, message: Message) -> Result<(), StepError> {
         if message.to != self.config.id || message.from == self.config.id || message.from == MemberId(0) {
             return Err(StepError::Misdelivered);
@@ -59,7 +53,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Compares the message's term with ours; false if the message ends here.
+    /// Compares the message's term with the current term. Returns whether the message should be dispatched.
     fn settle_term(&mut self, message: &Message, leads: bool) -> bool {
         if message.term > self.term {
             return self.settle_newer_term(message, leads);
@@ -77,7 +71,8 @@ impl Raft {
                 return false;
             }
             Payload::PreVote { .. } if seeded::is(Bug::PreVoteRaisesTerm) => {}
-            // Neither asking nor being told "you may" moves anybody to the term asked about.
+            // A pre-vote request and a granted pre-vote carry a term that has not started, so they do not
+            // change this member's term.
             Payload::PreVote { .. } | Payload::PreVoteReply { granted: true, .. } => return true,
             _ => {}
         }
@@ -85,8 +80,11 @@ impl Raft {
         true
     }
 
-    /// A leader cut off behind must learn of the newer term, or a member that moved ahead of it alone could
-    /// never come back; a candidate asking gets an answer; the rest is old news.
+    /// Replies to a message from an older term where the sender needs to learn the current term.
+    ///
+    /// A stale leader must learn it, because pre-vote and leader stickiness hide this member's vote requests
+    /// from it. A member that had raised its term while isolated could otherwise never rejoin. A stale
+    /// pre-candidate receives a rejection. All other stale messages are dropped.
     fn answer_older_term(&mut self, message: &Message, leads: bool) {
         match message.payload {
             _ if leads && (self.config.check_quorum || self.config.pre_vote) => {
@@ -136,7 +134,8 @@ impl Raft {
     }
 }
 
-/// Whether the numbers in a message can be worked with and its entries are a piece of a log.
+/// Returns whether the terms and indexes in `message` are in range, and whether its entries or snapshot
+/// metadata are valid.
 fn is_well_formed(message: &Message) -> bool {
     let fits = |number: u64| number <= NUMBER_MAX;
     let payload_fits = match &message.payload {
@@ -153,6 +152,8 @@ fn is_well_formed(message: &Message) -> bool {
     fits(message.term.0) && payload_fits
 }
 
+/// Returns whether `entries` can follow the entry at `prev_index`: indexes are consecutive, terms do not
+/// decrease or exceed `term`, and membership changes can be decoded.
 fn is_log_piece(prev_index: LogIndex, prev_term: Term, entries: &[Entry], term: Term) -> bool {
     let (mut index, mut entry_term) = (prev_index, prev_term);
     for entry in entries {

@@ -1,7 +1,8 @@
-//! The words of the log: terms, indexes, positions, entries and what a member must remember across a crash.
+//! The basic data types: terms, indexes, write positions, entries, and the state that must survive a crash.
 //!
-//! Plain data without behaviour beyond ordering and bounds. Names follow the Raft thesis §3 and etcd's
-//! `raftpb`; [`LogPosition`] is ours: it orders *writes*, where [`LogIndex`] orders entries.
+//! The names follow chapter 3 of the Raft thesis and etcd's `raftpb` package. [`LogPosition`] and
+//! [`ReadRound`] are specific to this crate. A `LogPosition` orders *writes* to the WAL, whereas a
+//! [`LogIndex`] orders entries.
 
 use std::fmt;
 
@@ -22,121 +23,121 @@ macro_rules! number {
 }
 
 number! {
-    /// An election period; at most one leader in each (thesis §3.3). Zero: before any election.
+    /// A Raft term. Each term has at most one leader (thesis §3.3). Zero means that no term has started yet.
     Term
 }
 
 number! {
-    /// The place of an entry in the replicated log, from one. Zero: before the first entry.
+    /// The index of an entry in the replicated log, starting at one. Zero means "before the first entry".
     LogIndex
 }
 
 number! {
-    /// The identity of a member, never reused within a cluster. etcd derives it from peer URLs and a token.
+    /// The ID of a member, which is never reused within a cluster. etcd derives it from the peer URLs and the
+    /// cluster token.
     MemberId
 }
 
 number! {
-    /// The place of a write in the order in which one member's [`Append`](crate::Append)s are handed out,
-    /// from one.
+    /// The sequence number of one of a member's [`Append`](crate::Append) writes. It starts at one in each
+    /// process run.
     ///
-    /// A write is stable once its position is inside the durable prefix. Rewriting an index takes a new
-    /// position, so a late completion of the overwritten entry cannot be mistaken for the new one. Starts
-    /// over with the process.
+    /// A write is stable once it and all earlier writes are durable. Rewriting a log index uses a new
+    /// position, so a late completion of the old write cannot be mistaken for the completion of the new one.
     LogPosition
 }
 
 number! {
-    /// Number of a group of linearizable reads that are confirmed together. Grows; never used twice by a
-    /// [`Raft`].
-    ///
-    /// [`Raft`]: crate::Raft
+    /// The number of a batch of linearizable reads that are confirmed together. The numbers increase, and a
+    /// member never reuses one. See [`Raft::read_index`](crate::Raft::read_index).
     ReadRound
 }
 
 impl Term {
-    /// The term a candidate of this term moves to.
+    /// Returns the following term.
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
 }
 
 impl LogIndex {
-    /// The index after this one.
+    /// Returns the following index.
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
 
-    /// The index before this one; zero stays zero.
+    /// Returns the preceding index, or zero if this index is zero.
     pub fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 
-    /// How many entries lie in `(earlier, self]`; zero when `earlier` is not earlier.
+    /// Returns the number of entries in `(earlier, self]`, or zero if `earlier` is not less than `self`.
     pub fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
 impl LogPosition {
-    /// The position of the next write.
+    /// Returns the position of the following write.
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
 }
 
 impl ReadRound {
-    /// The round after this one.
+    /// Returns the following round.
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
 }
 
-/// What an entry's bytes mean to raft.
+/// The type of the data in an [`Entry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EntryKind {
-    /// Opaque to raft. Empty data is the no-op a leader opens its term with; it is applied like any other
-    /// entry.
+    /// A command that this crate does not interpret. A new leader starts its term with an empty entry of this
+    /// kind (the no-op), which is applied like any other entry.
     Normal,
     /// An encoded [`ConfChange`](crate::ConfChange).
     ConfChange,
 }
 
-/// One slot of the replicated log.
+/// An entry of the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The term of the leader that created it.
+    /// The term of the leader that created the entry.
     pub term: Term,
-    /// Its place in the log.
+    /// The index of the entry in the log.
     pub index: LogIndex,
-    /// Whether raft itself must understand `data`.
+    /// The type of `data`.
     pub kind: EntryKind,
-    /// The command. Shared, never copied: the log, every peer and apply hold the same bytes.
+    /// The command or the encoded membership change. The log, outgoing messages and the apply path share this
+    /// buffer without copying it.
     pub data: Bytes,
 }
 
-/// What a member must not forget across a crash (thesis §3.8, figure 3.1 "persistent state").
+/// The state that a member must keep across a crash (thesis §3.8, and "persistent state" in figure 3.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// The highest term seen.
+    /// The highest term that this member has seen.
     pub term: Term,
-    /// Who got this member's vote in `term`.
+    /// The candidate that this member voted for in `term`, if any.
     pub vote: Option<MemberId>,
-    /// A hint: everything up to here is known committed. May lag; never makes a write necessary by itself.
+    /// An index up to which all entries are known to be committed. It is only a hint: the stored value may
+    /// lag, because a change of the commit index alone does not cause a write.
     pub commit: LogIndex,
 }
 
-/// The members of the cluster as of some applied entry. Both lists ascend and share no member.
+/// The membership of the cluster as of some applied entry. Both lists are sorted, and no member is in both.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfState {
-    /// Members whose votes and acknowledgements count.
+    /// The members whose votes and acknowledgements count toward a quorum.
     pub voters: Vec<MemberId>,
-    /// Members that receive the log and nothing else.
+    /// The members that receive the log but do not count toward a quorum.
     pub learners: Vec<MemberId>,
 }
 
 impl ConfState {
-    /// Sorts both lists and drops repetitions.
+    /// Creates a membership, sorting each list and removing its duplicates.
     pub fn new(
         voters: impl IntoIterator<Item = MemberId>,
         learners: impl IntoIterator<Item = MemberId>,
@@ -144,40 +145,42 @@ impl ConfState {
         Self { voters: ascending(voters), learners: ascending(learners) }
     }
 
-    /// Whether `id` has a vote.
+    /// Returns whether `id` is a voter.
     pub fn is_voter(&self, id: MemberId) -> bool {
         self.voters.binary_search(&id).is_ok()
     }
 
-    /// Whether `id` only learns.
+    /// Returns whether `id` is a learner.
     pub fn is_learner(&self, id: MemberId) -> bool {
         self.learners.binary_search(&id).is_ok()
     }
 
-    /// Voters, then learners.
+    /// Returns all members: first the voters, then the learners.
     pub fn members(&self) -> impl Iterator<Item = MemberId> + '_ {
         self.voters.iter().chain(&self.learners).copied()
     }
 
-    /// Whether the lists are what this type promises; values from a disk or peer may not be.
+    /// Returns whether both lists are strictly ascending and disjoint. Check this for values from a disk or a
+    /// peer.
     pub fn is_well_formed(&self) -> bool {
         let ascends = |ids: &[MemberId]| ids.windows(2).all(|pair| pair[0] < pair[1]);
         ascends(&self.voters) && ascends(&self.learners) && !self.learners.iter().any(|&id| self.is_voter(id))
     }
 }
 
-/// The point a snapshot of the applied state stands for.
+/// The log position and the membership that a snapshot of the state machine represents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMeta {
-    /// The last entry whose effect it holds.
+    /// The index of the last entry that is included in the snapshot.
     pub index: LogIndex,
-    /// That entry's term.
+    /// The term of the entry at `index`.
     pub term: Term,
-    /// The members as of that entry.
+    /// The membership as of `index`.
     pub conf_state: ConfState,
 }
 
-/// No cluster gets here by counting; larger terms and indexes come from damage and would overflow.
+/// The largest valid term or index. No cluster reaches it in normal operation, so a larger value indicates
+/// corruption. Rejecting such values prevents overflow in later arithmetic.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 fn ascending(ids: impl IntoIterator<Item = MemberId>) -> Vec<MemberId> {
@@ -196,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn conf_state_sorts_and_checks_itself() {
+    fn conf_state_is_sorted_on_creation_and_malformed_lists_are_detected() {
         let conf = ConfState::new(ids(&[3, 1, 3]), ids(&[9, 4]));
         assert_eq!(conf, ConfState { voters: ids(&[1, 3]), learners: ids(&[4, 9]) });
 
@@ -212,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn distances_never_wrap() {
+    fn index_subtraction_saturates_at_zero() {
         assert_eq!(LogIndex(0).prev(), LogIndex(0));
         assert_eq!(LogIndex(7).since(LogIndex(5)), 2);
         assert_eq!(LogIndex(5).since(LogIndex(7)), 0);

@@ -1,4 +1,5 @@
-# Kontiki where an image of etcd is expected: with an executable called `etcd`, and etcd's own tools beside it.
+# Builds a drop-in replacement for the etcd image. It contains Kontiki under the name `etcd`, together with
+# etcd's own etcdctl and etcdutl. Run this command in the root of a checkout:
 #
 #   git archive HEAD | docker build -t registry.example.com/etcd:3.6.16 -f tuning/host/Dockerfile -
 FROM rust:1.95-trixie AS build

@@ -1,6 +1,8 @@
-//! What on this host costs latency, and the cure.
+//! The host checks behind `kontiki tune check`.
 //!
-//! Each check reads a file or two of the kernel's, or times something, and says nothing if all is well.
+//! Each check reads a few files in `/proc` or `/sys`, or takes a short measurement. It returns a [`Finding`]
+//! if the host's configuration is likely to increase request latency. A check whose files cannot be read
+//! reports nothing.
 
 use std::fmt;
 use std::fs;
@@ -10,31 +12,33 @@ use std::time::{Duration, Instant};
 
 use crate::probe::{direct, limits, ring};
 
-/// Something that costs latency.
+/// A property of the host that increases latency. Its `Display` output is three lines of text for an
+/// operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// What was found.
+    /// A description of the problem.
     pub what: String,
-    /// What it costs.
+    /// The effect of the problem on the server.
     pub cost: String,
-    /// What to do.
+    /// The command or change that fixes the problem.
     pub cure: String,
 }
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}\n    costs  {}\n    cure   {}", self.what, self.cost, self.cure)
+        writeln!(f, "{}\n    impact: {}\n    fix:    {}", self.what, self.cost, self.cure)
     }
 }
 
-fn finding(what: impl Into<String>, cost: impl Into<String>, cure: impl Into<String>) -> Option<Finding> {
-    Some(Finding { what: what.into(), cost: cost.into(), cure: cure.into() })
+fn finding(what: impl Into<String>, impact: impl Into<String>, cure: impl Into<String>) -> Option<Finding> {
+    Some(Finding { what: what.into(), cost: impact.into(), cure: cure.into() })
 }
 
-/// The kernel's files, or those of a test.
+/// A function that returns the contents of a kernel file. Tests substitute fixed contents.
 type Read<'r> = &'r dyn Fn(&str) -> Option<String>;
 
-/// All that is found, for a server whose data lie in `dir`. Takes some 100 ms.
+/// Runs all checks for a server whose data directory is `dir`, and returns the problems found. It blocks for
+/// about 100 ms.
 pub fn findings(dir: &Path) -> Vec<Finding> {
     let read = |path: &str| fs::read_to_string(path).ok();
     let queue = queue_of(dir);
@@ -51,8 +55,9 @@ pub fn findings(dir: &Path) -> Vec<Finding> {
     let disk = [
         direct::unit(dir).err().and_then(|obstacle| {
             finding(
-                "the data directory takes no direct IO",
-                "writes of the log by the portable driver and the page cache, where a sync that failed may be forgotten",
+                "the data directory does not support direct I/O",
+                "the portable I/O backend writes the WAL through the page cache, where a failed sync may \
+                 go unreported",
                 obstacle.0,
             )
         }),
@@ -66,35 +71,39 @@ fn driver() -> Option<Finding> {
     let obstacle = ring::allowed().and_then(|()| limits::check_memlock(limits::memlock_bytes())).err()?;
     finding(
         "io_uring cannot be used",
-        "up to a third of the writes a second, by the portable driver",
+        "the server falls back to the portable I/O backend, which lowers write throughput by up to a third",
         obstacle.0,
     )
 }
 
-/// A pod with a CPU limit stands still when its share of a period is used up.
+/// Checks for a cgroup CPU limit. The kernel pauses a process once it has used its quota for the current
+/// period.
 fn cpu_quota(read: Read<'_>) -> Option<Finding> {
     let max = read("/sys/fs/cgroup/cpu.max")?;
     let mut words = max.split_whitespace().map(|word| word.parse::<u64>().ok());
     let (Some(Some(quota)), Some(Some(period))) = (words.next(), words.next()) else { return None };
     finding(
         format!(
-            "this process may use {:.1} CPUs, and stands still when that is used up",
+            "this process may use {:.1} CPUs, and is throttled when it reaches that limit",
             quota as f64 / period as f64
         ),
-        format!("pauses of up to {} ms under load, elections at worst", period / 1000),
-        "take the CPU limit away and keep the request (resources.limits.cpu, CPUQuota=)",
+        format!("pauses of up to {} ms under load, which can cause leader elections", period / 1000),
+        "remove the CPU limit (resources.limits.cpu in Kubernetes, CPUQuota= in systemd) and keep the CPU \
+         request",
     )
 }
 
-/// How late the processor comes when it is asked for.
+/// Checks the median delay with which a sleeping thread is woken. A delay of 1 ms or more indicates
+/// contention for the CPUs.
 fn late_timers(late: Duration) -> Option<Finding> {
     if late < Duration::from_millis(1) {
         return None;
     }
     finding(
-        format!("a timer goes off {} us late", late.as_micros()),
-        "as much for each wait of a request",
-        "fewer neighbours on this machine, or CPUs of its own (cpuset, a static CPU manager policy)",
+        format!("timers fire {} us late", late.as_micros()),
+        "each time a request waits, it is delayed by about that much",
+        "run fewer workloads on this host, or give the server dedicated CPUs (a cpuset, or the static CPU \
+         manager policy in Kubernetes)",
     )
 }
 
@@ -110,16 +119,17 @@ fn median_lateness() -> Duration {
     times[times.len() / 2]
 }
 
-/// Most clock sources are read without the kernel; some are not.
+/// Checks the cost of reading the clock. Most clock sources can be read in user space, but some need a system
+/// call.
 fn clock(read: Read<'_>, cost: Duration) -> Option<Finding> {
     let source = read("/sys/devices/system/clocksource/clocksource0/current_clocksource")?;
     if cost < Duration::from_nanos(200) {
         return None;
     }
     finding(
-        format!("the clock source is {}", source.trim()),
-        format!("{} ns for each look at the time", cost.as_nanos()),
-        "boot with clocksource=tsc if the processor keeps its time counter constant, or choose a newer machine type",
+        format!("the clock source {} is slow", source.trim()),
+        format!("each read of the clock takes {} ns", cost.as_nanos()),
+        "boot with clocksource=tsc if the CPU has a constant time stamp counter, or use a newer machine type",
     )
 }
 
@@ -140,8 +150,8 @@ fn governor(read: Read<'_>) -> Option<Finding> {
     }
     finding(
         format!("the CPU governor is {governor}"),
-        "some 10 to 100 us for a request that wakes an idle processor",
-        "cpupower frequency-set -g performance",
+        "a request that wakes an idle CPU takes about 10 to 100 us longer",
+        "run `cpupower frequency-set -g performance`",
     )
 }
 
@@ -151,9 +161,9 @@ fn huge_pages(read: Read<'_>) -> Option<Finding> {
         return None;
     }
     finding(
-        "transparent huge pages are always on",
-        "pauses of some ms while the kernel joins pages",
-        "echo madvise > /sys/kernel/mm/transparent_hugepage/enabled",
+        "transparent huge pages are always enabled",
+        "pauses of several milliseconds while the kernel merges pages",
+        "run `echo madvise > /sys/kernel/mm/transparent_hugepage/enabled`",
     )
 }
 
@@ -164,18 +174,18 @@ fn swap(read: Read<'_>) -> Option<Finding> {
         return None;
     }
     finding(
-        format!("the host swaps, with vm.swappiness {swappiness}"),
-        "a read of the disk for memory that was not used for a time",
-        "swapoff -a, or sysctl vm.swappiness=1",
+        format!("swap is enabled, and vm.swappiness is {swappiness}"),
+        "a request waits for the disk if it needs memory that was swapped out",
+        "run `swapoff -a` or `sysctl vm.swappiness=1`",
     )
 }
 
-/// Where the kernel describes the queue of the disk below `dir`.
+/// Returns the sysfs `queue` directory of the block device that holds `dir`.
 fn queue_of(dir: &Path) -> Option<PathBuf> {
     let device = fs::metadata(dir).ok()?.dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let disk = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
-    // A partition has none of its own.
+    // A partition has no `queue` directory, so also look at its parent, the whole disk.
     disk.ancestors().take(2).map(|path| path.join("queue")).find(|queue| queue.is_dir())
 }
 
@@ -186,22 +196,24 @@ fn scheduler(read: Read<'_>) -> Option<Finding> {
         return None;
     }
     finding(
-        format!("the disk's scheduler is {chosen}"),
-        "waiting behind other programs' writes",
-        "echo none > /sys/block/DISK/queue/scheduler",
+        format!("the disk's I/O scheduler is {chosen}"),
+        "WAL writes can wait behind the writes of other programs",
+        "run `echo none > /sys/block/DISK/queue/scheduler`, where DISK is the name of the device",
     )
 }
 
-/// Without forced unit access a durable write empties the whole cache of the disk.
+/// Checks for a write-back cache without forced unit access (FUA). On such a disk, every durable write
+/// flushes the whole cache.
 fn write_cache(read: Read<'_>) -> Option<Finding> {
     let is_cached = read("write_cache")?.trim() == "write back";
     if !is_cached || read("fua")?.trim() != "0" {
         return None;
     }
     finding(
-        "the disk has a volatile cache and takes no write around it",
-        "a flush of all that others wrote, for each durable write; `kontiki tune disk` shows how long that takes",
-        "a disk with protection against power loss",
+        "the disk has a volatile write cache and does not support forced unit access (FUA)",
+        "each durable write also flushes the cached writes of other programs; `kontiki tune disk` \
+         measures how long that takes",
+        "use a disk with power loss protection",
     )
 }
 
@@ -209,7 +221,7 @@ fn write_cache(read: Read<'_>) -> Option<Finding> {
 mod tests {
     use super::*;
 
-    /// What a check says of these files.
+    /// Runs `check` against the given pairs of file name and contents, and returns the text of its finding.
     fn says(check: impl Fn(Read<'_>) -> Option<Finding>, files: &[(&str, &str)]) -> Option<String> {
         let read = |path: &str| {
             files.iter().find(|(name, _)| path.ends_with(name)).map(|(_, text)| (*text).to_owned())
@@ -218,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_host_hears_nothing() {
+    fn well_configured_host_has_no_findings() {
         let good = [
             ("cpu.max", "max 100000\n"),
             ("current_clocksource", "tsc\n"),
@@ -232,16 +244,19 @@ mod tests {
         ];
         for check in [cpu_quota, governor, huge_pages, swap, scheduler, write_cache] {
             assert_eq!(says(check, &good), None);
-            assert_eq!(says(check, &[]), None, "what cannot be read is not complained of");
+            assert_eq!(says(check, &[]), None, "an unreadable file must not cause a finding");
         }
         assert_eq!(says(|read| clock(read, Duration::from_nanos(30)), &good), None);
         assert_eq!(late_timers(Duration::from_micros(60)), None);
     }
 
     #[test]
-    fn each_finding_has_its_cure() {
+    fn each_finding_describes_its_problem_or_remedy() {
         let check = |found: Option<String>, cure: &str| {
-            assert!(found.as_ref().is_some_and(|found| found.contains(cure)), "{found:?}, not {cure}");
+            assert!(
+                found.as_ref().is_some_and(|found| found.contains(cure)),
+                "{found:?} does not contain {cure}"
+            );
         };
         check(says(cpu_quota, &[("cpu.max", "150000 100000\n")]), "may use 1.5 CPUs");
         check(says(governor, &[("scaling_governor", "powersave\n")]), "frequency-set -g performance");
@@ -256,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn this_host_can_be_asked() {
+    fn checks_run_on_this_host_and_leave_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let _ = findings(dir.path());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);

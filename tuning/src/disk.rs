@@ -1,5 +1,8 @@
-//! Is a disk good enough for a cluster? Timed as the log uses it: 4 KiB at a time, past the page cache, each write durable
-//! before it counts.
+//! The disk benchmark behind `kontiki tune disk`, which rates whether a disk is fast enough for a cluster
+//! member.
+//!
+//! It writes in the same way as the WAL: 4 KiB at a time, with direct I/O and `O_DSYNC`, so each write is
+//! durable when it returns.
 
 use std::fmt;
 use std::fs::File;
@@ -11,16 +14,17 @@ use std::time::{Duration, Instant};
 use crate::probe::direct::AlignedBuf;
 use crate::probe::flush::{BLOCK_BYTES, BLOCKS, open_both};
 
-/// Writers of the second half.
+/// The number of writer threads in the second half of the benchmark.
 const TOGETHER: usize = 8;
 
-/// What etcd asks for at the 99th percentile; beyond it leaders are lost for no other reason.
+/// etcd's recommended maximum for the 99th percentile of write latency. A slower disk can cause leader
+/// elections by itself.
 const FAIR: Duration = Duration::from_millis(10);
 
-/// A disk of a server does better than this.
+/// The highest 99th percentile that is rated as good. Server-grade disks are faster than this.
 const GOOD: Duration = Duration::from_millis(2);
 
-/// Times of durable writes, ascending.
+/// The latencies of a series of durable writes, and the duration of the series.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Times {
     sorted: Vec<Duration>,
@@ -33,41 +37,46 @@ impl Times {
         Times { sorted: times, took }
     }
 
-    /// The time within which so many of 1,000 writes were durable; zero if there were none.
+    /// Returns the latency percentile given in thousandths: 990 is the 99th percentile, and 1000 is the
+    /// maximum. It returns zero if there were no writes.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `rank` is greater than 1000.
     pub fn per_mille(&self, part: usize) -> Duration {
-        assert!(part <= 1000, "{part} of 1000");
+        assert!(part <= 1000, "a per-mille rank must be at most 1000, not {part}");
         let at = (self.sorted.len() * part).div_ceil(1000).saturating_sub(1);
         self.sorted.get(at).copied().unwrap_or_default()
     }
 
-    /// Writes a second.
+    /// Returns the throughput in writes per second.
     pub fn rate(&self) -> f64 {
         self.sorted.len() as f64 / self.took.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 }
 
-/// What a disk did.
+/// The results of [`measure`]. Its `Display` output is a table followed by the rating.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// One write after the other: what a client alone waits for.
+    /// The latencies with one write at a time, which is what a single client experiences.
     pub alone: Times,
-    /// Eight writers at once.
+    /// The latencies with eight concurrent writers.
     pub together: Times,
 }
 
-/// Whether that is enough.
+/// A rating of a disk's write latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grade {
-    /// For any cluster.
+    /// The 99th percentile is at most 2 ms, which suits any cluster.
     Good,
-    /// For one that does not mind some waiting.
+    /// The 99th percentile is at most 10 ms. A cluster is stable, but clients notice the latency.
     Fair,
-    /// Leaders will be lost for want of it.
+    /// The 99th percentile is above 10 ms, which can cause leader elections.
     Poor,
 }
 
 impl Report {
-    /// Judged by the 99th percentile of lone writes.
+    /// Rates the disk by the 99th percentile of its sequential writes.
     pub fn grade(&self) -> Grade {
         let p99 = self.alone.per_mille(990);
         if p99 <= GOOD {
@@ -85,9 +94,9 @@ impl fmt::Display for Report {
         writeln!(
             f,
             "{:16} {:>10} {:>9} {:>9} {:>9} {:>9}",
-            "durable writes", "a second", "p50", "p99", "p99.9", "longest"
+            "durable writes", "per second", "p50", "p99", "p99.9", "max"
         )?;
-        for (name, times) in [("one at a time", &self.alone), ("eight at a time", &self.together)] {
+        for (name, times) in [("1 writer", &self.alone), ("8 writers", &self.together)] {
             write!(f, "{name:16} {:>10.0}", times.rate())?;
             for part in [500, 990, 999, 1000] {
                 write!(f, " {:>9}", shown(times.per_mille(part)))?;
@@ -96,16 +105,17 @@ impl fmt::Display for Report {
         }
         let p99 = shown(self.alone.per_mille(990));
         match self.grade() {
-            Grade::Good => writeln!(f, "good: 99 of 100 writes are durable within {p99}"),
+            Grade::Good => writeln!(f, "good: 99% of writes are durable within {p99}."),
             Grade::Fair => writeln!(
                 f,
-                "fair: 99 of 100 writes are durable within {p99}; enough for a cluster, though clients will feel it"
+                "fair: 99% of writes are durable within {p99}. That is enough for a cluster, but clients \
+                 will notice the latency."
             ),
             Grade::Poor => writeln!(
                 f,
-                "poor: one write in 100 takes {p99} or more, and etcd asks for {} at most; use a local SSD or a volume with \
-                 guaranteed operations a second, and give it to nobody else, or raise --heartbeat-interval and \
-                 --election-timeout",
+                "poor: 1% of writes take {p99} or longer, and etcd recommends at most {}. Use a dedicated \
+                 local SSD or a volume with provisioned IOPS, or increase --heartbeat-interval and \
+                 --election-timeout.",
                 shown(FAIR)
             ),
         }
@@ -119,9 +129,12 @@ fn shown(time: Duration) -> String {
     }
 }
 
-/// Times writes in `dir` for `budget` in all. Blocks; the file is unlinked at once.
+/// Measures durable writes in `dir`, and blocks for about `budget`. The first half uses one writer, and the
+/// second half uses eight. The temporary file is unlinked as soon as it is open.
 ///
-/// Errors: the directory cannot be written to, or not past the page cache.
+/// # Errors
+///
+/// Returns an error if `dir` is not writable or does not support direct I/O, or if a write fails.
 pub fn measure(dir: &Path, budget: Duration) -> io::Result<Report> {
     let (dsync, _) = open_both(dir)?;
     let alone = write_for(&dsync, budget / 2, 0, 1)?;
@@ -130,14 +143,15 @@ pub fn measure(dir: &Path, budget: Duration) -> io::Result<Report> {
         let dsync = &dsync;
         let writer = |nth| scope.spawn(move || write_for(dsync, budget / 2, nth, TOGETHER as u64));
         let writers: Vec<_> = (0..TOGETHER as u64).map(writer).collect();
-        writers.into_iter().map(|writer| writer.join().expect("a writer does not panic")).collect()
+        writers.into_iter().map(|writer| writer.join().expect("a writer thread panicked")).collect()
     });
     let took = begun.elapsed();
     let together = outcomes.into_iter().collect::<io::Result<Vec<_>>>()?.concat();
     Ok(Report { alone: Times::new(alone, budget / 2), together: Times::new(together, took) })
 }
 
-/// Writes every `step`th block from the `nth` on, round and round.
+/// Writes every `step`th block of `file`, starting at block `first` and wrapping around, until `budget` has
+/// passed. Returns the latency of each write, and always performs at least one.
 fn write_for(file: &File, budget: Duration, nth: u64, step: u64) -> io::Result<Vec<Duration>> {
     let buf = AlignedBuf::new(BLOCK_BYTES, BLOCK_BYTES);
     let (begun, mut times, mut block) = (Instant::now(), Vec::new(), nth);
@@ -160,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_thousand() {
+    fn percentiles_and_rate_are_computed_from_the_samples() {
         let times = Times::new((1..=1000).rev().map(Duration::from_micros).collect(), Duration::from_secs(2));
         for part in [1, 500, 990, 999, 1000] {
             assert_eq!(times.per_mille(part), Duration::from_micros(part as u64));
@@ -170,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn the_verdict_says_what_to_do() {
+    fn report_is_graded_by_p99_and_includes_advice() {
         for (p99, grade, says) in
             [(1, Grade::Good, "good"), (9, Grade::Fair, "fair"), (80, Grade::Poor, "local SSD")]
         {
@@ -181,9 +195,9 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_timed_and_nothing_is_left() {
+    fn measurement_reports_writes_and_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
-        // Where direct IO is not to be had there is nothing to time.
+        // The measurement fails if the temporary directory does not support direct I/O.
         if let Ok(report) = measure(dir.path(), Duration::from_millis(4)) {
             assert!(report.alone.rate() > 0.0 && report.together.rate() > 0.0, "{report}");
         }

@@ -1,39 +1,49 @@
-//! What the host can do, and what to make of it.
+//! Probes the host and chooses the server's I/O settings for it.
 //!
-//! [`probe`] asks the kernel and the disk, one question a file; [`profile`] turns the answers into settings,
-//! each with the reason beside it. An answer that is in the way is an [`Obstacle`]: one sentence with the
-//! cure. Probes are best effort and quick (the disk's is the longest, about 50 ms), and leave nothing behind. For an operator
-//! there are [`check`], which lists what costs latency, and [`disk`], which takes its time.
+//! At startup the server uses these modules:
 //!
-//! Nothing here depends on the rest of the server, and nothing of it is on the path of a request.
+//! - [`probe`] queries the kernel and measures the disk, with one submodule for each property.
+//! - [`profile`] turns the results into settings, each with the reason for its value.
+//! - [`shape`] chooses the settings that depend on the kind of disk.
+//!
+//! The `kontiki tune` command uses these:
+//!
+//! - [`check`] lists host settings that increase latency.
+//! - [`disk`] runs a longer benchmark of durable writes.
+//!
+//! Probes are best effort and leave no files behind. They are also quick: the disk probe is the slowest, and
+//! takes tens of milliseconds. A problem is reported as a [`ProbeError`] that includes its remedy.
+//!
+//! This crate depends on no other part of Kontiki, and none of its code runs on the request path.
+//!
+//! # Example
+//!
+//! Probe the host with a temporary WAL directory, and choose the settings:
+//!
+//! ```
+//! use tuning::profile::{Host, decide};
+//!
+//! let wal_dir = tempfile::tempdir()?;
+//! let host = Host::probe(wal_dir.path());
+//!
+//! // With no I/O backend requested, `decide` falls back to the portable one instead of failing.
+//! let profile = decide(&host, None)?;
+//! assert!(profile.executors.value >= 1);
+//! println!("using {} threads ({})", profile.executors.value, profile.executors.reason);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 #![deny(unsafe_code)]
 
-// One question to the host a file.
+pub mod check;
+pub mod disk;
 pub mod probe;
-
-// From answers to settings.
 pub mod profile;
-
-// Those of them that depend on the kind of disk.
 pub mod shape;
 
-// What costs latency here.
-pub mod check;
-
-// Whether a disk is good enough.
-pub mod disk;
-
-use std::fmt;
-
-/// Something of the host that is in the way: one sentence that names it and the cure.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A property of the host that prevents the server from using a feature.
+///
+/// The text is a message for an operator that names the problem and its remedy.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct Obstacle(pub String);
-
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Obstacle {}

@@ -1,8 +1,11 @@
-//! From answers to settings, each with its reason.
+//! Derives the server's settings from the properties of the host.
 //!
-//! [`Host`] is what was found, [`Profile`] what follows; [`decide`] is the only thing between them and asks
-//! nothing of the host itself, so that a profile can be thought through for any machine. The numbers behind
-//! the rules were measured; they stand beside the constants.
+//! [`Host`] holds the results of the probes, and [`decide`] turns them into a [`Profile`] in which every
+//! setting carries the reason for its value. `decide` does no I/O, so it can be tested for any kind of
+//! machine. The measurements behind the rules are quoted at the constants.
+//!
+//! An *executor* is an event-loop thread of the server. The first one is the replica thread, and any others
+//! are frontend threads, which serve client connections.
 
 use std::fmt;
 use std::path::Path;
@@ -14,53 +17,60 @@ use crate::probe::flush::{self, FlushTimes};
 use crate::probe::{direct, limits, ring};
 use crate::shape::{LogShape, log_shape};
 
-/// `O_DSYNC` may be slower by this factor and still wins, because several run at once.
+/// With io_uring, `O_DSYNC` is preferred even if one write is slower by up to this factor, because several
+/// can be in flight at once.
 const DSYNC_SLOWER_MAX: f64 = 1.5;
 
-/// Below so many CPUs one executor does everything: a hop between parked cores costs 80 to 230 us, a put a
-/// few.
+/// The minimum number of CPUs for using frontend threads. With fewer, one executor does all the work: waking
+/// an idle thread takes 80 to 230 us, whereas a put takes only a few microseconds.
 const CPUS_FOR_FRONTS: usize = 4;
 
-/// More connection cores than this have nothing to do before the state core is full.
+/// The maximum number of executors. The replica thread is saturated before any more frontend threads would be
+/// useful.
 const EXECUTORS_MAX: usize = 8;
 
-/// Entries of a ring; deeper ones were not faster.
+/// The number of entries in each io_uring queue. Deeper queues were not faster in measurements.
 const RING_DEPTH: usize = 128;
 
-/// Memory of an executor's buffers, and what the runtime locks of it.
+/// The default size of each executor's I/O buffers.
 const IO_MEMORY_BYTES: u64 = 1024 * 1024;
-/// The least that the runtime works with.
+/// The smallest size of an executor's I/O buffers that the io_uring runtime accepts.
 pub const IO_MEMORY_BYTES_MIN: u64 = 512 * 1024;
+/// The bytes of memory that the runtime locks for each byte of I/O buffers.
 const LOCKED_PER_IO_MEMORY: u64 = 3;
 
-/// How long the disk is timed: every start waits for it. Some 25 samples of each kind on an NVMe disk.
+/// The time spent measuring the disk, which delays every startup. It yields about 25 samples of each kind on
+/// an NVMe disk.
 const FLUSH_BUDGET: Duration = Duration::from_millis(8);
 
-/// What was found.
+/// The results of probing a host.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// Whether io_uring may be used.
+    /// Whether this process can use io_uring, or the reason why it cannot.
     pub ring: Result<(), Obstacle>,
-    /// Bytes that may be locked; `None` is no limit.
+    /// The limit on locked memory in bytes, or `None` if there is no limit.
     pub memlock_bytes: Option<u64>,
-    /// Files that may be open; `None` is no limit.
+    /// The limit on open files, or `None` if there is no limit.
     pub open_files: Option<u64>,
-    /// Unit of direct IO in the log's directory, bytes.
+    /// The alignment in bytes that direct I/O needs in the WAL directory, or the reason why direct I/O is
+    /// unavailable there.
     pub direct_unit: Result<usize, Obstacle>,
-    /// CPUs this process may run on.
+    /// The CPUs on which this process may run.
     pub cpus: Vec<usize>,
-    /// How many it may use at a time: a container's quota may be less.
+    /// The number of CPUs that the process can use at once. A container's CPU quota can make this smaller
+    /// than `cpus.len()`.
     pub parallelism: usize,
-    /// Where the log disk's completions arrive.
+    /// The CPU that handles the interrupts of the WAL's disk, if it is known.
     pub disk_interrupt: Option<DiskInterrupt>,
-    /// How long durable writes take; `None` when they were not or could not be timed.
+    /// The latency of durable writes, or `None` if it was not measured or the measurement failed.
     pub flush: Option<FlushTimes>,
-    /// Size of the log's file system, if it says.
+    /// The size of the WAL's file system in bytes, if it is known.
     pub disk_bytes: Option<u64>,
 }
 
 impl Host {
-    /// Asks everything, about `log_dir` (which must exist) where it is about a disk. Blocks for about 10 ms.
+    /// Runs all probes, using the existing WAL directory `log_dir` for those that concern the disk. It blocks
+    /// for about 10 ms.
     pub fn probe(log_dir: &Path) -> Host {
         let direct_unit = direct::unit(log_dir);
         Host {
@@ -78,7 +88,8 @@ impl Host {
         }
     }
 
-    /// What is in the way of io_uring and direct IO; empty when nothing is.
+    /// Returns the problems with io_uring, direct I/O and resource limits. The list is empty if there are
+    /// none.
     pub fn obstacles(&self) -> Vec<Obstacle> {
         let answers = [
             self.ring.clone(),
@@ -90,28 +101,29 @@ impl Host {
     }
 }
 
-/// A setting and why it is so.
+/// The value of a setting, and the reason why it was chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choice<T> {
-    /// The setting.
+    /// The chosen value.
     pub value: T,
-    /// The reason, for a log line.
+    /// A short explanation that is suitable for a log message.
     pub reason: String,
 }
 
 impl<T> Choice<T> {
-    /// A setting and its reason.
+    /// Creates a setting from its value and the reason for it.
     pub fn new(value: T, reason: impl Into<String>) -> Choice<T> {
         Choice { value, reason: reason.into() }
     }
 }
 
-/// How a log block becomes durable. One way for a whole run: mixing lost at every load.
+/// The method for making a WAL block durable. One method is used for the whole process run, because mixing
+/// them was slower at every load that was measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogMode {
-    /// `O_DSYNC` writes, several in flight.
+    /// Writes use `O_DSYNC`, and several can be in flight.
     Dsync,
-    /// One write, then `fdatasync`.
+    /// Each write is followed by `fdatasync`.
     Fdatasync,
 }
 
@@ -124,12 +136,13 @@ impl fmt::Display for LogMode {
     }
 }
 
-/// Which driver carries files and sockets.
+/// The I/O backend that the server uses for files and sockets. Its `Display` output is the value for
+/// `--kontiki-driver`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Driver {
-    /// io_uring with direct IO.
+    /// io_uring with direct I/O.
     Ring,
-    /// epoll and a log thread, where io_uring or direct IO is not to be had.
+    /// epoll with a separate WAL writer thread, for hosts without io_uring or direct I/O.
     Portable,
 }
 
@@ -142,30 +155,36 @@ impl fmt::Display for Driver {
     }
 }
 
-/// Settings for this host.
+/// The settings that were chosen for a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Profile {
-    /// The driver.
+    /// The I/O backend.
     pub driver: Choice<Driver>,
-    /// Executors, the state core included.
+    /// The number of event-loop threads, including the replica thread.
     pub executors: Choice<usize>,
-    /// CPU to pin the state core to.
+    /// The CPU to which the replica thread is pinned, or `None` to leave it unpinned.
     pub state_cpu: Choice<Option<usize>>,
-    /// How the log becomes durable.
+    /// The method for making WAL blocks durable.
     pub log_mode: Choice<LogMode>,
-    /// Its sizes.
+    /// The write depth, block size and segment size of the WAL.
     pub log_shape: Choice<LogShape>,
-    /// Whether the log bypasses the page cache.
+    /// Whether WAL writes bypass the page cache.
     pub direct_io: Choice<bool>,
-    /// Entries of each executor's ring.
+    /// The number of entries in each executor's io_uring queue.
     pub ring_depth: Choice<usize>,
-    /// Bytes of each executor's IO buffers.
+    /// The size of each executor's I/O buffers, in bytes.
     pub io_memory_bytes: Choice<usize>,
 }
 
-/// What follows from `host`, and from the driver that somebody wishes for. Without a wish it is io_uring if that works.
+/// Chooses the settings for `host`.
 ///
-/// Errors: io_uring is wished for and something is in its way.
+/// `requested` is the I/O backend that the operator selected. If it is `None`, io_uring is chosen where it
+/// works, and the portable backend otherwise.
+///
+/// # Errors
+///
+/// Returns a [`ProbeError`] if io_uring was requested but the host does not allow it, limits locked memory
+/// too much, or does not support direct I/O in the WAL directory.
 pub fn decide(host: &Host, wish: Option<Driver>) -> Result<Profile, Obstacle> {
     let driver = driver(host, wish)?;
     let executors = executors(host.cpus.len().min(host.parallelism));
@@ -174,10 +193,10 @@ pub fn decide(host: &Host, wish: Option<Driver>) -> Result<Profile, Obstacle> {
         log_mode: log_mode(driver.value, host.flush),
         log_shape: log_shape(host.flush, host.disk_bytes),
         direct_io: match &host.direct_unit {
-            Ok(unit) => Choice::new(true, format!("it works in units of {unit} bytes")),
+            Ok(unit) => Choice::new(true, format!("direct I/O works with an alignment of {unit} bytes")),
             Err(obstacle) => Choice::new(false, obstacle.0.clone()),
         },
-        ring_depth: Choice::new(RING_DEPTH, "measured: deeper rings are not faster"),
+        ring_depth: Choice::new(RING_DEPTH, "deeper queues were not faster in measurements"),
         io_memory_bytes: io_memory(host.memlock_bytes, executors.value),
         executors,
         driver,
@@ -188,42 +207,50 @@ fn driver(host: &Host, wish: Option<Driver>) -> Result<Choice<Driver>, Obstacle>
     let answers =
         [host.ring.clone(), limits::check_memlock(host.memlock_bytes), host.direct_unit.clone().map(drop)];
     match (wish, answers.into_iter().find_map(Result::err)) {
-        (Some(Driver::Portable), _) => Ok(Choice::new(Driver::Portable, "it was asked for")),
+        (Some(Driver::Portable), _) => Ok(Choice::new(Driver::Portable, "selected in the configuration")),
         (Some(Driver::Ring), Some(obstacle)) => Err(obstacle),
         (None, Some(obstacle)) => Ok(Choice::new(Driver::Portable, obstacle.0)),
-        (_, None) => Ok(Choice::new(Driver::Ring, "io_uring and direct IO work here")),
+        (_, None) => Ok(Choice::new(Driver::Ring, "io_uring and direct I/O are available")),
     }
 }
 
 fn executors(cpus: usize) -> Choice<usize> {
     match cpus {
-        count if count < CPUS_FOR_FRONTS => {
-            Choice::new(1, format!("{count} CPUs: a hop between cores would cost more than a request"))
+        count if count < CPUS_FOR_FRONTS => Choice::new(
+            1,
+            format!("{count} CPUs: passing a request between threads would cost more than serving it"),
+        ),
+        // Leave one CPU for interrupts, the kernel workers that write the WAL, and background threads.
+        count => {
+            Choice::new((count - 1).min(EXECUTORS_MAX), format!("{count} CPUs, with one left for the system"))
         }
-        // One CPU is left to interrupts, the log's kernel workers and background threads.
-        count => Choice::new((count - 1).min(EXECUTORS_MAX), format!("{count} CPUs, one left to the system")),
     }
 }
 
+/// Pins the replica thread to the CPU that handles the disk's interrupts, if there is a single such CPU and
+/// the process may use it.
 fn state_cpu(cpus: &[usize], interrupt: Option<DiskInterrupt>) -> Choice<Option<usize>> {
     match interrupt {
-        None => Choice::new(None, "it is not known which CPU hears from the disk"),
-        Some(disk) if disk.queues >= cpus.len() && cpus.len() > 1 => {
-            Choice::new(None, format!("the disk has {} queues and tells each CPU itself", disk.queues))
-        }
+        None => Choice::new(None, "the CPU that handles disk interrupts is unknown"),
+        Some(disk) if disk.queues >= cpus.len() && cpus.len() > 1 => Choice::new(
+            None,
+            format!("the disk has {} queues, so each CPU handles its own interrupts", disk.queues),
+        ),
         Some(disk) if !cpus.contains(&disk.cpu) => Choice::new(
             None,
-            format!("CPU {} hears from the disk, but this process may not run there", disk.cpu),
+            format!("CPU {} handles disk interrupts, but this process may not run on it", disk.cpu),
         ),
-        Some(disk) => Choice::new(Some(disk.cpu), format!("CPU {} hears from the disk", disk.cpu)),
+        Some(disk) => Choice::new(Some(disk.cpu), format!("CPU {} handles disk interrupts", disk.cpu)),
     }
 }
 
-/// `O_DSYNC`, unless it was found slower: on the ring clearly slower, on a thread, which does one thing at a time,
-/// slower at all.
+/// Chooses `O_DSYNC` unless it was measured to be slower than `fdatasync`.
+///
+/// With io_uring it must be more than 1.5 times slower, because several writes can be in flight. The portable
+/// backend performs one write at a time, so it uses whichever method is faster.
 pub fn log_mode(driver: Driver, times: Option<FlushTimes>) -> Choice<LogMode> {
     let Some(FlushTimes { dsync, fdatasync, samples }) = times else {
-        return Choice::new(LogMode::Dsync, "the disk was not timed");
+        return Choice::new(LogMode::Dsync, "the disk was not measured");
     };
     let slower_max = if driver == Driver::Ring { DSYNC_SLOWER_MAX } else { 1.0 };
     let is_slower = dsync.as_secs_f64() > slower_max * fdatasync.as_secs_f64();
@@ -236,9 +263,13 @@ fn io_memory(memlock_bytes: Option<u64>, executors: usize) -> Choice<usize> {
     match memlock_bytes {
         Some(limit) if limit < wanted => Choice::new(
             IO_MEMORY_BYTES_MIN as usize,
-            format!("{} KiB may be locked, and {} would be more", limit / 1024, wanted / 1024),
+            format!(
+                "the locked memory limit is {} KiB, but the default buffers need {} KiB",
+                limit / 1024,
+                wanted / 1024
+            ),
         ),
-        _ => Choice::new(IO_MEMORY_BYTES as usize, "the limit of locked memory allows it"),
+        _ => Choice::new(IO_MEMORY_BYTES as usize, "the locked memory limit allows the default size"),
     }
 }
 
@@ -261,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_host() {
+    fn two_cpu_host_uses_io_uring_and_one_pinned_executor() {
         let profile = decide(&host(), None).unwrap();
         assert_eq!(profile.driver.value, Driver::Ring);
         assert_eq!(profile.executors.value, 1);
@@ -272,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn executors_follow_the_cpus() {
+    fn executor_count_follows_the_cpu_count() {
         for (cpus, executors) in [(1, 1), (3, 1), (4, 3), (8, 7), (64, 8)] {
             assert_eq!(
                 decide(&Host { cpus: (0..cpus).collect(), parallelism: cpus, ..host() }, None)
@@ -286,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_core_goes_where_the_disk_calls() {
+    fn replica_thread_is_pinned_to_the_disk_interrupt_cpu() {
         let interrupt = |cpu, queues| Some(DiskInterrupt { cpu, queues });
         for (cpus, disk, cpu) in [
             (vec![0, 1], None, None),
@@ -300,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn dsync_unless_clearly_slower() {
+    fn dsync_is_chosen_unless_it_is_too_slow_for_the_backend() {
         for (driver, dsync, fdatasync, mode) in [
             (Driver::Ring, 100, 100, LogMode::Dsync),
             (Driver::Ring, 150, 100, LogMode::Dsync),
@@ -316,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn obstacles_lead_to_the_portable_driver() {
+    fn probe_errors_select_the_portable_backend() {
         let blocked = || Err(Obstacle("blocked".to_owned()));
         for host in [
             Host { ring: blocked(), ..host() },
@@ -330,12 +361,12 @@ mod tests {
             assert_eq!(decide(&host, Some(Driver::Ring)), Err(host.obstacles()[0].clone()));
         }
         assert_eq!(decide(&host(), Some(Driver::Portable)).unwrap().driver.value, Driver::Portable);
-        // Too few files are in the way of any driver.
+        // A low limit on open files is a problem for either backend.
         assert_eq!(Host { open_files: Some(100), ..host() }.obstacles().len(), 1);
     }
 
     #[test]
-    fn little_locked_memory_means_small_buffers() {
+    fn low_memlock_limit_selects_small_buffers() {
         for (limit, executors, bytes) in
             [(None, 8, 1 << 20), (Some(8 << 20), 2, 1 << 20), (Some(8 << 20), 3, 512 << 10)]
         {

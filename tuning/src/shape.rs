@@ -1,37 +1,48 @@
-//! The sizes of the log, by the kind of disk it is on.
+//! Chooses the write depth, block size and segment size of the WAL for a disk.
 //!
-//! | profile | a durable write takes | in flight | block | why |
-//! |---|---|---|---|---|
-//! | bare NVMe | less than 0.6 ms | 4 | 256 KiB | measured: fewer records a second at 1 and at 8 |
-//! | cloud volume | up to 3 ms | 8 | 256 KiB | the time is a network's, so writes overlap; longer ones count as several |
-//! | laptop | longer | 4 | 1 MiB | the time is that of emptying a cache, one flush after the other: each must carry much |
+//! The kind of disk is inferred from the latency of one durable write:
 //!
-//! The last two rows are reasoned, not measured.
+//! | Kind of disk | Latency | Writes in flight | Block size |
+//! |---|---|---|---|
+//! | bare NVMe | up to 0.6 ms | 4 | 256 KiB |
+//! | cloud volume | up to 3 ms | 8 | 256 KiB |
+//! | laptop | above 3 ms | 4 | 1 MiB |
+//!
+//! The first row was measured: depths of 1 and 8 both wrote fewer records per second. The other rows are
+//! based on reasoning only:
+//!
+//! - The latency of a cloud volume comes from the network, so writes overlap well. Larger writes are counted
+//!   as several operations, so larger blocks gain nothing.
+//! - The latency of a laptop disk comes from flushing its cache. Flushes run one after another, so each
+//!   should carry as much data as possible.
 
 use std::time::Duration;
 
 use crate::probe::flush::FlushTimes;
 use crate::profile::Choice;
 
-/// Sizes of the log.
+/// The size parameters of the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogShape {
-    /// `O_DSYNC` writes in flight.
+    /// The maximum number of `O_DSYNC` writes in flight.
     pub depth: usize,
-    /// Of a write, unless one entry needs more.
+    /// The maximum size of one write in bytes, unless a single entry is larger.
     pub block_bytes: usize,
-    /// Of a file.
+    /// The size of one WAL segment file, in bytes.
     pub segment_bytes: u64,
 }
 
-/// For a disk that takes these `times`, under a file system of `disk_bytes`; either may be unknown.
+/// Chooses the WAL sizes for a disk with the write latencies `times` and a file system of `disk_bytes` bytes.
+///
+/// If `times` is `None`, the disk is treated as bare NVMe. Segments are 16 MiB on a file system smaller than
+/// 4 GiB, and 64 MiB otherwise.
 pub fn log_shape(times: Option<FlushTimes>, disk_bytes: Option<u64>) -> Choice<LogShape> {
     let (profile, depth, block_bytes) = match times.map(|times| times.dsync.min(times.fdatasync)) {
         Some(time) if time > VOLUME_MAX => ("laptop", 4, 1 << 20),
         Some(time) if time > NVME_MAX => ("cloud volume", 8, 256 << 10),
         _ => ("bare NVMe", 4, 256 << 10),
     };
-    // Three or four segments are kept beyond those that hold something.
+    // The WAL keeps three or four spare segments, so a small file system needs smaller ones.
     let (segment_bytes, size) = match disk_bytes {
         Some(bytes) if bytes < SMALL_BYTES => (16 << 20, ", small"),
         _ => (64 << 20, ""),
@@ -48,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_known_by_its_time_and_size() {
+    fn wal_sizes_follow_disk_latency_and_capacity() {
         for (micros, gib, profile, sizes) in [
             (80, 1000, "bare NVMe", (4, 256 << 10, 64 << 20)),
             (1_000, 2, "cloud volume, small", (8, 256 << 10, 16 << 20)),

@@ -1,4 +1,4 @@
-//! Log entries: whatever decodes says the same after another round.
+//! Fuzzes the decoder for the commands in Raft log entries.
 
 use engine::auth::By;
 use engine::command::{self, RequestId};
@@ -8,17 +8,26 @@ use engine::request::{
 };
 use engine::types::LeaseId;
 
-/// Decodes, encodes, decodes.
+/// Decodes `data` as a command. If that succeeds, the command is encoded and decoded again.
+///
+/// # Panics
+///
+/// Panics if the second decoding gives a different command, or if the new encoding is longer than `data`.
 pub fn target(data: &[u8]) {
     let _ = command::request_id(data);
     let Ok(decoded) = command::decode(data) else { return };
     let mut again = Vec::new();
     command::encode(&mut again, decoded.id, decoded.by, &decoded.write);
     assert_eq!(command::decode(&again).as_ref(), Ok(&decoded));
-    assert!(again.len() <= data.len(), "{} bytes grew to {}", data.len(), again.len());
+    assert!(
+        again.len() <= data.len(),
+        "re-encoding grew the command from {} to {} bytes",
+        data.len(),
+        again.len()
+    );
 }
 
-/// One of each kind.
+/// Returns encoded key-value, compaction, alarm and lease commands.
 pub fn seeds() -> Vec<Vec<u8>> {
     let put = Put { key: b"key", value: b"value", lease: LeaseId(9), prev_kv: true, ..Put::default() };
     let delete = DeleteRange { keys: KeyRange::new(b"a", b"z"), prev_kv: true };

@@ -1,4 +1,5 @@
-//! A connection's bytes through HTTP/2, HPACK and gRPC, in pieces, with answers of every kind.
+//! Fuzzes the server side of a client connection: HTTP/2 framing, HPACK and gRPC. The input is delivered in
+//! chunks, and calls receive error, unary and streamed responses.
 
 use std::time::{Duration, Instant};
 
@@ -8,17 +9,28 @@ use net::h2::frame::{self, Frame, PREFACE, flag, kind};
 use net::hpack::Encoder;
 use net::service::lookup;
 
-/// Input arrives in pieces of these sizes.
+/// The chunk sizes in which the input can be delivered, in bytes.
 const PIECES: [usize; 4] = [1 << 20, 1000, 17, 1];
 
-/// Longest message; small, so that its limit is met.
+/// The maximum gRPC message size. It is small so that fuzz inputs can exceed it.
 const MESSAGE_LEN_MAX: usize = 8 << 10;
 
-/// Length of a streamed answer.
+/// The length of a streamed response.
 const STREAMED: u64 = 100_000;
 
-/// The first byte is the driver's: two bits for the size of pieces, one to leave calls unanswered, one to leave output
-/// lying, one to send the preface first. The rest is what the client sends.
+/// Feeds the client bytes in `data` to a server connection, then lets its timers expire and shuts it down.
+///
+/// The first byte holds options, and the remaining bytes are sent by the client:
+///
+/// - Bits 0 and 1 select the chunk size.
+/// - Bit 2 leaves all calls without a response.
+/// - Bit 3 leaves the server's output unread.
+/// - Bit 4 sends a valid connection preface first.
+///
+/// # Panics
+///
+/// Panics if the server emits a malformed or incomplete frame, or asks for more input while too much is
+/// unconsumed.
 pub fn target(data: &[u8]) {
     let Some((&driver, bytes)) = data.split_first() else { return };
     let mut connection = Connection::new(driver);
@@ -42,9 +54,9 @@ struct Connection {
     unread: Vec<u8>,
     answers: bool,
     flushes: bool,
-    /// Calls to answer in full at the end of a turn.
+    /// The calls that still need a response, each with the length of its request.
     calls: Vec<(CallId, usize)>,
-    /// Bytes missing of streamed answers.
+    /// The streamed responses in progress, each with the number of bytes left to send.
     streamed: Vec<(CallId, u64)>,
 }
 
@@ -63,7 +75,8 @@ impl Connection {
         }
     }
 
-    /// One turn, as the module documentation of `net::grpc` has it.
+    /// Delivers `bytes` and runs one event-loop iteration, as described in the documentation of `net::grpc`.
+    /// Returns an error if the server has closed the connection.
     fn feed(&mut self, bytes: &[u8]) -> Result<(), ()> {
         self.unread.extend_from_slice(bytes);
         let unread = std::mem::take(&mut self.unread);
@@ -83,7 +96,11 @@ impl Connection {
                 break;
             }
         }
-        assert!(input.len() <= h2::INPUT_LEN_MIN || !self.server.wants_input(), "{} bytes left", input.len());
+        assert!(
+            input.len() <= h2::INPUT_LEN_MIN || !self.server.wants_input(),
+            "the server wants more input although {} bytes are unconsumed",
+            input.len()
+        );
         self.unread = input.to_vec();
         self.now += Duration::from_millis(1);
         if self.server.next_timeout().is_some_and(|timeout| timeout <= self.now) {
@@ -92,6 +109,8 @@ impl Connection {
         Ok(())
     }
 
+    /// Responds to the pending calls. The length of each request selects an error, a streamed response or a
+    /// unary response.
     fn answer(&mut self) {
         let calls = std::mem::take(&mut self.calls);
         for (call, len) in calls.into_iter().filter(|_| self.answers) {
@@ -128,8 +147,8 @@ impl Connection {
                 return;
             }
             while !output.is_empty() {
-                let frame = Frame::take(&mut output).expect("our frames are sound");
-                assert!(frame.is_some(), "half a frame in the output");
+                let frame = Frame::take(&mut output).expect("the server emitted a malformed frame");
+                assert!(frame.is_some(), "the server emitted an incomplete frame");
             }
             self.server.consume_output(self.now, len);
         }
@@ -142,7 +161,8 @@ fn hello() -> Vec<u8> {
     out
 }
 
-/// Calls as clients make them, and frames of every kind.
+/// Returns connections with ordinary calls, rejected calls, compression, control frames and continued
+/// headers.
 pub fn seeds() -> Vec<Vec<u8>> {
     let put = b"\x0a\x03foo\x12\x03bar";
     let with_driver = |driver: u8, frames: Vec<u8>| [&[driver][..], &frames].concat();
@@ -198,7 +218,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Writes requests.
+/// Encodes requests, sharing one HPACK encoder between them as a real client does.
 struct Client(Encoder);
 
 impl Default for Client {

@@ -1,4 +1,5 @@
-//! Records, tables and chunks of the history, and versions looked up in what they say.
+//! Fuzzes the decoders for the records, record tables and chunks of the MVCC history, and the lookups that
+//! follow the links in them.
 
 use engine::disk::FileName;
 use engine::disk::mem::MemDisk;
@@ -12,10 +13,15 @@ use engine::types::{LeaseId, Revision, Seq};
 use crate::input::{Edit, Input};
 use crate::stored;
 
+/// The number of records in the chunk that is edited.
 const RECORDS: u64 = 12;
 
-/// The first byte: 0, the rest is a record, or a table, as it stands; 1, the same with a right checksum; else
-/// edits of a chunk, with 2 as they are and with 3 with right checksums.
+/// Runs the history decoders on `data`. The first byte, modulo 4, selects how the remaining bytes are used:
+///
+/// - 0: they are decoded unchanged as a record, a table, a directory entry and a key-value pair.
+/// - 1: they are given a valid checksum and decoded as a record and as a table.
+/// - 2: they are a list of edits to a valid chunk, which is then opened and queried.
+/// - 3: as for 2, but the checksums are recomputed after the edits.
 pub fn target(data: &[u8]) {
     let mut input = Input(data);
     match input.byte() % 4 {
@@ -84,7 +90,7 @@ fn chunk(mut input: Input<'_>, repair: bool) {
     }
 }
 
-/// The blocks of an unfinished chunk: versions of one key.
+/// Returns the blocks of a chunk that is still being written. It holds several versions of one key.
 fn unfinished() -> Vec<u8> {
     let mut active = Active::new(Vec::new(), Seq(1), Revision(2), 100, 256 << 10);
     for n in 1..=RECORDS {
@@ -101,7 +107,7 @@ fn unfinished() -> Vec<u8> {
     active.pad(0).to_vec()
 }
 
-/// Records as they are, a table, and edits of headers, pointers and lengths.
+/// Returns a valid record, a valid table, and edits to the headers, links and lengths in a chunk.
 pub fn seeds() -> Vec<Vec<u8>> {
     let bytes = unfinished();
     let edit = |at, bytes: &[u8]| Edit { part: 0, at, bytes }.encode();
@@ -115,7 +121,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         with_mode(1, &rows),
         with_mode(2, &[]),
         with_mode(2, &edit(40, &[1])),
-        // Revision, region, previous and jump of a record, flags, length.
+        // These edit the chunk's revision and region, and a record's previous link, jump link, flags and
+        // length.
         with_mode(3, &[edit(24, &[9; 8]), edit(8, &[0; 4])].concat()),
         with_mode(3, &[edit(32 + 16, &[11]), edit(32 + 24, &[12])].concat()),
         with_mode(3, &[edit(32 + 32, &[0xff; 8]), edit(32 + 44, &[7])].concat()),

@@ -1,13 +1,18 @@
-//! Header blocks of one connection: each has a length in two bytes, and they share a decoder with its table.
+//! Fuzzes the HPACK decoder with the header blocks of one connection, which share a dynamic table.
 
 use net::hpack::{Decoder, Encoder, FieldList};
 
 use crate::input::Input;
 
-/// Room for the fields of one block, as a connection gives.
+/// The limit on the decoded size of one header block, as a connection would set it.
 const FIELDS_BYTES_MAX: usize = 16 << 10;
 
-/// Decodes block after block until one is refused.
+/// Decodes header blocks until one is rejected. In `data`, each block follows its length as a little-endian
+/// `u16`.
+///
+/// # Panics
+///
+/// Panics if the decoded fields of a block exceed the size limit.
 pub fn target(data: &[u8]) {
     let mut input = Input(data);
     let mut decoder = Decoder::new();
@@ -19,11 +24,12 @@ pub fn target(data: &[u8]) {
             return;
         }
         let bytes: usize = fields.iter_text().map(|(name, value)| name.len() + value.len()).sum();
-        assert!(bytes <= FIELDS_BYTES_MAX, "{bytes} bytes of fields");
+        assert!(bytes <= FIELDS_BYTES_MAX, "the decoded fields take {bytes} bytes, which exceeds the limit");
     }
 }
 
-/// What clients send: grpc-go's first and second request, a resized table, Huffman text, long fields.
+/// Returns typical header blocks: the first two requests of grpc-go, table size updates, Huffman-coded
+/// strings and long fields.
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut encoder = Encoder::new();
     let mut block = |fields: &[(&'static str, &[u8])]| {
@@ -42,11 +48,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
         ("grpc-timeout", b"4998754u"),
     ];
     let ours = block(request);
-    // Literals with indexing, as Go sends them, Huffman coded; then the same by index.
+    // grpc-go sends Huffman-coded literals with indexing in its first request, and refers to them by index in
+    // the second.
     let go_first = b"\x83\x86\x45\x91\x62\x7b\x64\x19\x64\x9d\x2c\x84\x33\x4f\x2b\x58\xea\xd4\xc3\x6d\x7f\
         \x41\x8a\x08\x9d\x5c\x0b\x81\x70\xdc\x7c\x4f\x8b\x5f\x8b\x1d\x75\xd0\x62\x0d\x26\x3d\x4c\x4d\x65\x64";
     let go_second = b"\x83\x86\xc0\xbf\xbe";
-    // RFC 7541, C.4 and C.3.
+    // These are the examples from RFC 7541, appendices C.4 and C.3.
     let rfc_huffman = b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
     let rfc_plain = b"\x82\x86\x84\x41\x0fwww.example.com";
     let resized = b"\x20\x3f\xe1\x1f\x82\x40\x01a\x01b\xbe";

@@ -1,4 +1,5 @@
-//! A tree with bytes of its pages changed: every read and write ends, and finds either an answer or damage.
+//! Fuzzes the index B+tree by corrupting its pages. Every read and write must terminate, either with a result
+//! or with a corruption error.
 
 use engine::mvcc::index::entry::KeyEntry;
 use engine::mvcc::index::table::Table;
@@ -12,10 +13,17 @@ use crate::input::{Edit, Input};
 const KEYS: u64 = 90;
 const EVERYTHING: KeyRange<'_> = KeyRange { key: &[], end: RangeEnd::Unbounded };
 
-/// Steps of a scan at most; a sound tree has far fewer entries.
+/// The number of steps after which a scan is considered endless. The intact tree has far fewer entries.
 const STEPS_MAX: usize = 5_000;
 
-/// Edits of pages, in order; 255 as a page is the root.
+/// Applies the edits in `data` to the pages of a valid tree, then reads and modifies the tree.
+///
+/// The `part` of an edit selects a page, counting from the first one after the meta pages. The value 255
+/// selects the root.
+///
+/// # Panics
+///
+/// Panics if a scan does not terminate.
 pub fn target(data: &[u8]) {
     let mut input = Input(data);
     let (mut pages, root) = tree();
@@ -40,18 +48,18 @@ fn read(pages: &Pages, root: Root) {
     let mut steps = 0;
     while let Ok(Some(_)) = scan.next() {
         steps += 1;
-        assert!(steps < STEPS_MAX, "a scan without end");
+        assert!(steps < STEPS_MAX, "the key scan does not terminate");
     }
     let mut rows = view.rows(Table::Misc, b"");
     while let Ok(Some(_)) = rows.next() {
         steps += 1;
-        assert!(steps < STEPS_MAX, "a list without end");
+        assert!(steps < STEPS_MAX, "the row scan does not terminate");
     }
 }
 
 fn write(pages: Pages, root: Root) {
     let mut index = Index::new(pages, root);
-    // A batch that met damage is never published, nor written on.
+    // The server never publishes or continues a batch that has found corruption, so the target stops too.
     for n in (0..KEYS).step_by(3) {
         if let Err(Error::Damaged { .. }) = index.put(&key(n), &entry(1000 + n)) {
             return;
@@ -64,20 +72,21 @@ fn write(pages: Pages, root: Root) {
     }
 }
 
-/// Leaves, inner pages and overflow pages, published.
+/// Builds a published tree that has leaf, inner and overflow pages.
 fn tree() -> (Pages, Root) {
     let mut index = Index::new(Pages::new(), Root::EMPTY);
     for n in 0..KEYS {
-        index.put(&key(n), &entry(n)).expect("pages in memory");
+        index.put(&key(n), &entry(n)).expect("in-memory pages are always available");
     }
-    index.put_row(Table::Misc, b"large", &[7; 10_000]).expect("pages in memory");
+    index.put_row(Table::Misc, b"large", &[7; 10_000]).expect("in-memory pages are always available");
     let root = index.root();
     let mut pages = std::mem::replace(index.pages_mut(), Pages::new());
     pages.states.iter_mut().filter(|state| **state == State::Private).for_each(|s| *s = State::Published);
     (pages, root)
 }
 
-/// Keys of many lengths: most so long that a page holds few, some longer than a page.
+/// Returns key number `n`. Most keys are long enough that only a few fit in a page, and some are longer than
+/// a page.
 fn key(n: u64) -> Vec<u8> {
     let len = if n % 17 == 3 { 5_000 } else { 100 + (n as usize * 37) % 800 };
     let mut key = format!("/registry/{:03}/", n * 7 % 101).into_bytes();
@@ -104,7 +113,8 @@ enum State {
     Published,
 }
 
-/// Pages in a vector. A damaged tree may name any page; one that is not there reads as zeroes.
+/// An in-memory page store. A corrupt tree can refer to any page number, so pages that do not exist read as
+/// zeros.
 struct Pages {
     pages: Vec<Box<Page>>,
     states: Vec<State>,
@@ -153,7 +163,7 @@ impl WritePages for Pages {
     }
 }
 
-/// Fields of page heads, slots, entries, children and chains.
+/// Returns edits to page headers, slots, entries, child pointers and overflow chains.
 pub fn seeds() -> Vec<Vec<u8>> {
     let edit = |part, at, bytes: &[u8]| Edit { part, at, bytes }.encode();
     vec![

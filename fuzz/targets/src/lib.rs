@@ -1,62 +1,82 @@
-//! What is fuzzed: one function a decoder, which takes any bytes and must come back soon, without a panic and
-//! without much memory.
+//! Fuzz targets for the decoders that read data from the network or from disk.
 //!
-//! Nothing here needs cargo-fuzz: plain `cargo test` runs every target over its corpus and over a few thousand
-//! mutations of it, the same ones each time. `fuzz/fuzz_targets` hands the same functions to libFuzzer.
+//! A target is a function that accepts arbitrary bytes. It must return promptly, without panicking and
+//! without allocating excessive memory. [`TARGETS`] lists them all:
 //!
-//! A checksum keeps a fuzzer out of everything behind it. Targets that read stored bytes therefore begin with a sound
-//! file, change bytes of it as the input says ([`input`]), and make the checksums right again ([`stored`]).
+//! | Target | Input |
+//! |---|---|
+//! | [`grpc`] | the bytes of a client connection: HTTP/2, HPACK and gRPC |
+//! | [`hpack`] | HPACK header blocks |
+//! | [`pb`] | protobuf requests of the KV service |
+//! | [`command`] | the commands in Raft log entries |
+//! | [`wal`] | WAL segments, which are recovered and opened |
+//! | [`index`] | pages of the index B+tree |
+//! | [`history`] | records and chunks of the MVCC history |
+//! | [`meta`] | meta pages, and everything else that is read when a data directory is opened |
+//! | [`peer`] | the peer protocol between members |
+//!
+//! This crate does not need cargo-fuzz. `cargo test` runs each target on its corpus and on a fixed sequence
+//! of mutations from [`mutate`]. The programs in `fuzz/fuzz_targets` pass the same functions to libFuzzer.
+//!
+//! Random bytes almost never pass a checksum, so they would not reach the code behind it. Targets for stored
+//! data therefore start from valid files, interpret the fuzz input as a list of edits ([`input`]), and can
+//! recompute the checksums afterwards ([`stored`]).
+//!
+//! # Example
+//!
+//! Run a target on its seed inputs and on one mutation of each:
+//!
+//! ```
+//! use targets::TARGETS;
+//! use targets::mutate::{Random, mutate};
+//!
+//! let target = TARGETS.iter().find(|target| target.name == "hpack").unwrap();
+//! let seeds = (target.seeds)();
+//! let mut random = Random::new(1);
+//! for seed in &seeds {
+//!     (target.run)(seed);
+//!     (target.run)(&mutate(seed, &seeds, &mut random));
+//! }
+//! ```
 
-// Numbers and edits out of the input.
 pub mod input;
 
-// Random changes of an input, for runs without libFuzzer.
 pub mod mutate;
 
-// A small data directory, and right checksums in wrong files.
 pub mod stored;
 
-// A connection: HTTP/2, HPACK and gRPC.
 pub mod grpc;
 
-// Header blocks.
 pub mod hpack;
 
-// Requests of the KV service.
 pub mod pb;
 
-// Log entries.
 pub mod command;
 
-// The log's files, recovered and opened.
 pub mod wal;
 
-// Pages of the index tree.
 pub mod index;
 
-// Records and chunks of the history.
 pub mod history;
 
-// Meta pages, and everything an open reads.
 pub mod meta;
 
-// What members say to each other.
 pub mod peer;
 
-/// One function to fuzz.
+/// A fuzz target and its starting inputs.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Of its corpus folder and of its program in `fuzz/fuzz_targets`.
+    /// The name of the target's folder in `fuzz/corpus` and of its program in `fuzz/fuzz_targets`.
     pub name: &'static str,
-    /// Takes any bytes. A panic is a finding.
+    /// Runs the target on arbitrary bytes. A panic indicates a bug.
     pub run: fn(&[u8]),
-    /// Sound inputs to begin with.
+    /// Returns the inputs from which fuzzing starts.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Mutations that a plain test tries; a second or so of them.
+    /// The number of mutations that `cargo test` runs, chosen to take about one second.
     pub rounds: u64,
 }
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: [Target; 9] = [
     Target { name: "grpc", run: grpc::target, seeds: grpc::seeds, rounds: 100_000 },
     Target { name: "hpack", run: hpack::target, seeds: hpack::seeds, rounds: 100_000 },
@@ -69,7 +89,8 @@ pub const TARGETS: [Target; 9] = [
     Target { name: "peer", run: peer::target, seeds: peer::seeds, rounds: 100_000 },
 ];
 
-/// The files of a target's corpus: its seeds, and mutants that lead further from them.
+/// Returns the names and contents of the generated files in a target's corpus: its seeds, and one mutation of
+/// each seed.
 pub fn corpus(target: &Target) -> Vec<(String, Vec<u8>)> {
     let seeds = (target.seeds)();
     let mut random = mutate::Random::new(0x5eed);

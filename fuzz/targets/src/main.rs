@@ -1,6 +1,8 @@
-//! Writes the corpus: `cargo run -p kontiki-fuzz-targets`, after a target or a format has changed. What fuzzing
-//! found and is kept under another name stays.
-#![allow(clippy::disallowed_methods, reason = "a tool that writes files")]
+//! Regenerates the seed files in `fuzz/corpus`.
+//!
+//! Run `cargo run -p kontiki-fuzz-targets` after changing a target or a format. The program takes no
+//! arguments. It leaves files with other names in place, such as inputs that once revealed a bug.
+#![allow(clippy::disallowed_methods, reason = "this tool writes the corpus files")]
 
 use std::path::Path;
 

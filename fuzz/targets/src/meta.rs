@@ -1,4 +1,5 @@
-//! Meta pages and what the store keeps in them; then a whole data directory, opened with its index file changed.
+//! Fuzzes the index file's meta pages and the checkpoint metadata in them, and opens a whole data directory
+//! whose index file is corrupt.
 
 use std::time::Instant;
 
@@ -17,8 +18,14 @@ use raft::ConfChange;
 use crate::input::{Edit, Input};
 use crate::stored;
 
-/// The first byte: 0, the rest is a meta page with a right checksum; 1, a payload, a root, an entry, a configuration, a
-/// member or a change of one; else edits of the index file by page, with 2 as they are and with 3 with right checksums.
+/// Runs the metadata decoders on `data`. The first byte, modulo 4, selects how the remaining bytes are used:
+///
+/// - 0: they are given a valid checksum and decoded as a meta page.
+/// - 1: they are decoded as checkpoint metadata, a member list, a member record, a membership change, a key
+///   entry and a tree root.
+/// - 2: they are a list of edits to the pages of the index file of a valid data directory, which is then
+///   opened.
+/// - 3: as for 2, but the checksums are recomputed after the edits.
 pub fn target(data: &[u8]) {
     let mut input = Input(data);
     match input.byte() % 4 {
@@ -46,7 +53,8 @@ pub fn target(data: &[u8]) {
 
 fn directory(mut input: Input<'_>, repair: bool) {
     let mut disk = stored::directory();
-    let mut index = disk.content(FileName::Index).expect("every directory has an index").to_vec();
+    let mut index =
+        disk.content(FileName::Index).expect("a data directory always has an index file").to_vec();
     while let Some(edit) = input.edit() {
         let at = usize::from(edit.part) * PAGE_SIZE;
         if let Some(page) = index.get_mut(at..at + PAGE_SIZE) {
@@ -59,7 +67,8 @@ fn directory(mut input: Input<'_>, repair: bool) {
     disk.put(FileName::Index, index);
     let Ok(opened) = open(stored::config(), &mut disk, None, 1 << 43, Instant::now()) else { return };
     let mut replica = opened.replica;
-    // Entries above the checkpoint are applied; pages that are damaged end the process in good order.
+    // Run the replica so that it applies the entries after the checkpoint. A corrupt page must cause a fatal
+    // error and not a panic.
     for _ in 0..20 {
         if replica.turn(Instant::now()).is_err() || !stored::work(&mut replica, &mut disk) {
             return;
@@ -67,17 +76,17 @@ fn directory(mut input: Input<'_>, repair: bool) {
     }
 }
 
-/// Meta pages, their payloads, and edits of the places that lead elsewhere.
+/// Returns a valid meta page, its checkpoint metadata, and edits to the fields that refer to other data.
 pub fn seeds() -> Vec<Vec<u8>> {
     let disk = stored::directory();
-    let index = disk.content(FileName::Index).expect("every directory has an index");
+    let index = disk.content(FileName::Index).expect("a data directory always has an index file");
     let newest = (0..2)
         .filter_map(|slot| {
             let at = slot as usize * PAGE_SIZE;
             Meta::decode(PageNo(slot), index[at..].first_chunk()?).ok()
         })
         .max_by_key(|meta| meta.generation)
-        .expect("a checkpoint was written");
+        .expect("the directory has a checkpoint");
     let page = newest.encode();
     let slot = newest.slot().0 as u8;
     let edit = |part, at, bytes: &[u8]| Edit { part, at, bytes }.encode();
@@ -88,7 +97,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         with_mode(1, &[1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]),
         with_mode(2, &[]),
         with_mode(2, &edit(slot, 60, &[1])),
-        // Root, page count, payload's root, revision, and a byte of the tree.
+        // These edit the root, the page count, the root and revision in the checkpoint metadata, and a tree
+        // page.
         with_mode(3, &edit(slot, 32, &[3])),
         with_mode(3, &edit(slot, 36, &[0xff, 0xff])),
         with_mode(3, &[edit(slot, 52, &[9]), edit(slot, 76, &[0xff; 8])].concat()),

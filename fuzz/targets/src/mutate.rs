@@ -1,16 +1,16 @@
-//! Random changes of an input: what libFuzzer's simplest mutations do, from a seed and nothing else.
+//! A small deterministic mutator for fuzzing without libFuzzer. It imitates libFuzzer's simplest mutations.
 
-/// Splitmix64 (Steele, Lea and Flood 2014).
+/// The SplitMix64 random number generator (Steele, Lea and Flood 2014).
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// Numbers that depend on `seed` alone.
+    /// Creates a generator whose output depends only on `seed`.
     pub fn new(seed: u64) -> Random {
         Random(seed)
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -18,23 +18,26 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, or 0.
+    /// Returns a number in `[0, bound)`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: usize) -> usize {
         (self.next_u64() % bound.max(1) as u64) as usize
     }
 }
 
-/// No input grows beyond this, in bytes.
+/// The maximum length of a mutated input, in bytes.
 const LEN_MAX: usize = 64 << 10;
 
-/// Most changes in one go.
+/// The maximum number of changes in one mutation.
 const CHANGES_MAX: usize = 6;
 
-/// Numbers at which decoders tend to be wrong.
+/// Integer values that often reveal bugs in decoders.
 const SUSPECTS: [u64; 10] =
     [0, 1, 0x7f, 0x80, 0xff, 0x7fff_ffff, 0xffff_ffff, 0x8000_0000, 0x7fff_ffff_ffff_ffff, u64::MAX];
 
-/// `input` with a few changes; `others` lend pieces.
+/// Returns a copy of `input` with one to six random changes.
+///
+/// A change flips a bit, overwrites, deletes, inserts or duplicates bytes, or replaces the end of the input
+/// with the end of one of `others`.
 pub fn mutate(input: &[u8], others: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     let mut bytes = input.to_vec();
     for _ in 0..1 + random.below(CHANGES_MAX) {
@@ -88,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_makes_the_same_mutants() {
+    fn mutations_are_deterministic_and_usually_change_the_input() {
         let inputs = [b"some input".to_vec(), Vec::new(), vec![7; 100]];
         let run = || {
             let mut random = Random::new(3);
@@ -98,6 +101,6 @@ mod tests {
         let mutants = run();
         assert_eq!(mutants, run());
         let changed = mutants.iter().enumerate().filter(|(n, mutant)| **mutant != inputs[n % 3]).count();
-        assert!(changed > 700, "{changed} of 1000 differ");
+        assert!(changed > 700, "only {changed} of 1000 mutations changed the input");
     }
 }

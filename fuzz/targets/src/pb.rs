@@ -1,4 +1,4 @@
-//! Requests of the KV service: decoded in place, checked, and taken into the log's form and back.
+//! Fuzzes the zero-copy protobuf decoder and the validation for requests of the KV service.
 
 use engine::auth::By;
 use engine::command::{self, RequestId};
@@ -9,13 +9,18 @@ use net::pb::etcdserverpb::compare::TargetUnion;
 use net::pb::etcdserverpb::request_op::Request;
 use prost::Message;
 
-/// As `--max-txn-ops`.
+/// The default value of `--max-txn-ops`.
 const OPS_MAX: usize = 128;
 
 const METHODS: [KvMethod; 5] =
     [KvMethod::Put, KvMethod::Range, KvMethod::Txn, KvMethod::DeleteRange, KvMethod::Compact];
 
-/// The first byte is the method, the rest the message.
+/// Decodes and validates a request. A valid write is also encoded as a log entry and decoded again. The first
+/// byte of `data` selects the method, and the remaining bytes are the message.
+///
+/// # Panics
+///
+/// Panics if a valid write does not survive the round trip through a log entry.
 pub fn target(data: &[u8]) {
     let Some((&method, message)) = data.split_first() else { return };
     let Ok(request) = kv::decode(METHODS[usize::from(method) % METHODS.len()], message, OPS_MAX) else {
@@ -34,11 +39,12 @@ pub fn target(data: &[u8]) {
     };
     let mut entry = Vec::new();
     command::encode(&mut entry, RequestId(7), By::Nobody, &write);
-    let decoded = command::decode(&entry).expect("what is admitted can be read from the log");
-    assert_eq!(decoded.write, write, "the log says something else than the client");
+    let decoded = command::decode(&entry).expect("the log entry of a valid request cannot be decoded");
+    assert_eq!(decoded.write, write, "the decoded log entry differs from the request");
 }
 
-/// One of each kind, and a transaction of everything.
+/// Returns one request for each method, and a nested transaction. The transactions contain every kind of
+/// operation.
 pub fn seeds() -> Vec<Vec<u8>> {
     let put = pb::PutRequest {
         key: "/registry/pods/default/web-0".into(),

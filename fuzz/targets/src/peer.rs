@@ -1,15 +1,24 @@
-//! What members say to each other: whatever decodes says the same after another round.
+//! Fuzzes the decoders of the peer protocol, which members use to communicate with each other.
 
 use bytes::BytesMut;
 use net::peer::{self, Lane};
 
-/// Frames that members of the first version sent, one of each kind.
+/// One frame of each kind, recorded from version 1 of the protocol.
 const FRAMES: &[u8] = include_bytes!("../../../net/tests/fixtures/peer-v1");
 
-/// Bytes before the table of a frame; its lengths stand in the first eight.
+/// The size of a frame header. Its first eight bytes hold the lengths of the two sections that follow it.
 const HEAD_LEN: usize = 16;
 
-/// The first byte chooses: a hello, an answer to one, or frames, with their checksums made right or as they are.
+/// Decodes `data`. The first byte, modulo 4, selects how the remaining bytes are used:
+///
+/// - 0: as a handshake request.
+/// - 1: as a handshake response.
+/// - 2: as a sequence of frames.
+/// - 3: as a sequence of frames whose checksums are recomputed first.
+///
+/// # Panics
+///
+/// Panics if a decoded value changes when it is encoded and decoded again.
 pub fn target(data: &[u8]) {
     let Some((&what, bytes)) = data.split_first() else { return };
     match what % 4 {
@@ -47,7 +56,7 @@ fn frames(bytes: &[u8]) {
     }
 }
 
-/// Makes the checksums of all frames right, as far as their lengths lead.
+/// Recomputes the checksums of every frame that can be found by following the length fields.
 fn repair(bytes: &mut [u8]) {
     for at in starts(bytes) {
         let frame = &mut bytes[at..];
@@ -59,7 +68,7 @@ fn repair(bytes: &mut [u8]) {
     }
 }
 
-/// Where frames begin that have their whole head.
+/// Returns the offsets of the frames whose header is complete.
 fn starts(bytes: &[u8]) -> Vec<usize> {
     let next = |at: &usize| {
         let next = at + frame_len(&bytes[*at..]);
@@ -73,7 +82,7 @@ fn frame_len(frame: &[u8]) -> usize {
     HEAD_LEN + word(0) as usize + word(4) as usize
 }
 
-/// The handshake, and each of the frames.
+/// Returns a handshake request, both kinds of handshake response, and one frame of each kind.
 pub fn seeds() -> Vec<Vec<u8>> {
     let version = "3.6.16".to_owned();
     let hello = peer::Hello {

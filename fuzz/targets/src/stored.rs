@@ -1,4 +1,5 @@
-//! A small data directory as the replica writes it, and right checksums in files that were edited.
+//! Support for the targets that fuzz stored data. It builds a small, valid data directory in memory, and
+//! recomputes the checksums of edited files.
 
 use std::time::Instant;
 
@@ -13,10 +14,11 @@ use engine::request::{Put, Write};
 use engine::wal;
 use engine::wal::layout::{HEADER_BYTES, MAGIC};
 
-/// Ids of the directory's owner.
+/// The cluster ID and member ID of the data directory.
 pub const IDENTITY: wal::Identity = wal::Identity { cluster: 0xc1, member: 0x3e };
 
-/// Small everywhere: segments that two bytes can address, a few pages of index.
+/// Returns a replica configuration with small sizes, so that a 16-bit edit offset can reach any byte of a WAL
+/// segment and the index has only a few pages.
 pub fn config() -> Config {
     let mut config = Config::new(IDENTITY.cluster, IDENTITY.member, 1);
     config.request_bytes_max = 16 << 10;
@@ -27,7 +29,7 @@ pub fn config() -> Config {
     config
 }
 
-/// The log's part of it.
+/// Returns the WAL settings that [`config`] uses.
 pub fn log_config() -> wal::Config {
     wal::Config {
         block_bytes_max: 8 << 10,
@@ -40,7 +42,8 @@ pub fn log_config() -> wal::Config {
     }
 }
 
-/// A directory after two starts: some entries in the index, some only in the log.
+/// Builds a data directory by running a replica twice. The first run shuts down gracefully, so its writes are
+/// in the index. The writes of the second run are only in the WAL.
 pub fn directory() -> MemDisk {
     let mut disk = MemDisk::new();
     let mut replica = start(&mut disk, 1 << 40);
@@ -58,14 +61,14 @@ pub fn directory() -> MemDisk {
     disk
 }
 
-/// All files of it, in order of their names.
+/// Returns the names of all files on `disk`, in sorted order.
 pub fn files(disk: &mut MemDisk) -> Vec<FileName> {
-    disk.list().expect("memory can be listed").into_iter().map(|(name, _)| name).collect()
+    disk.list().expect("listing an in-memory disk cannot fail").into_iter().map(|(name, _)| name).collect()
 }
 
 fn start(disk: &mut MemDisk, nonce: u64) -> Replica {
     let Opened { mut replica, .. } =
-        open(config(), disk, None, nonce, Instant::now()).expect("what was written can be opened");
+        open(config(), disk, None, nonce, Instant::now()).expect("cannot open the intact data directory");
     while !replica.raft().is_leader() {
         run(&mut replica, disk);
     }
@@ -76,27 +79,31 @@ fn put(replica: &mut Replica, disk: &mut MemDisk, n: u64) {
     let key = format!("/registry/pods/default/web-{n:03}");
     let value = vec![b'a' + (n % 26) as u8; 40 * n as usize];
     let write = Write::Put(Put { key: key.as_bytes(), value: &value, ..Put::default() });
-    replica.propose(Instant::now(), CallId(n), &write, value.len()).expect("a small request");
+    replica.propose(Instant::now(), CallId(n), &write, value.len()).expect("a small put must be accepted");
     loop {
         run(replica, disk);
         match replica.poll_event() {
             Some(Event::Answer { answer, .. }) => {
-                answer.expect("a put succeeds");
+                answer.expect("the put must succeed");
                 return;
             }
-            Some(other) => unreachable!("{other:?} of a put"),
+            Some(other) => unreachable!("unexpected event for a put: {other:?}"),
             None => {}
         }
     }
 }
 
-/// One turn, with everything it asks for done at once.
+/// Advances the replica once, and completes all work that it requests.
 fn run(replica: &mut Replica, disk: &mut MemDisk) {
-    replica.turn(Instant::now()).expect("memory does not fail");
-    assert!(work(replica, disk), "memory does not fail");
+    replica.turn(Instant::now()).expect("the replica failed on an intact disk");
+    assert!(work(replica, disk), "the replica failed on an intact disk");
 }
 
-/// Does everything the replica asks for; false when it gave up.
+/// Completes all work that the replica has requested. Returns `false` if the replica reports a fatal error.
+///
+/// # Panics
+///
+/// Panics if memory for the replica cannot be prefaulted.
 pub fn work(replica: &mut Replica, disk: &mut MemDisk) -> bool {
     while let Some(work) = replica.poll_work() {
         let done = match work {
@@ -109,7 +116,7 @@ pub fn work(replica: &mut Replica, disk: &mut MemDisk) -> bool {
                 replica.on_checkpoint(job, outcome)
             }
             Work::Prefault(prefault) => {
-                replica.on_prefaulted(prefault.run().expect("there is some memory"));
+                replica.on_prefaulted(prefault.run().expect("cannot prefault memory"));
                 Ok(())
             }
             Work::Populate(populate) => replica.on_populated(populate.run()),
@@ -121,7 +128,8 @@ pub fn work(replica: &mut Replica, disk: &mut MemDisk) -> bool {
     true
 }
 
-/// Makes the checksums of all log blocks right; with `chain`, also each block's word on the one before.
+/// Recomputes the padded length and the checksums of every block in a WAL segment. If `chain` is true, it
+/// also updates each block's copy of the previous block's header checksum.
 pub fn repair_log(file: &mut [u8], chain: bool) {
     const LENGTH: usize = 56;
     const PREVIOUS: usize = 60;
@@ -149,7 +157,8 @@ pub fn repair_log(file: &mut [u8], chain: bool) {
     }
 }
 
-/// Makes the checksums of all pages of an index file right, meta pages included.
+/// Recomputes the checksums of all pages in an index file, including the meta pages. Pages that contain only
+/// zeros are skipped.
 pub fn repair_index(file: &mut [u8]) {
     for page in file.as_chunks_mut::<PAGE_SIZE>().0.iter_mut().filter(|page| **page != [0; PAGE_SIZE]) {
         let crc = crc32fast::hash(&page[4..]);
@@ -157,8 +166,8 @@ pub fn repair_index(file: &mut [u8]) {
     }
 }
 
-/// Makes the checksums right of a history chunk that begins at the start of `chunk`, and of its records as far as
-/// their lengths lead.
+/// Recomputes the header checksum of the history chunk in `chunk`, and the checksum of every record that can
+/// be found by following the length fields.
 pub fn repair_chunk(chunk: &mut [u8]) {
     const HEADER: usize = 32;
     const RECORD_HEADER: usize = history::record::HEADER;
@@ -171,7 +180,7 @@ pub fn repair_chunk(chunk: &mut [u8]) {
     while at + RECORD_HEADER <= chunk.len() {
         let len = word(chunk, at) as usize;
         if len < RECORD_HEADER || len > chunk.len() - at {
-            // Padding to the next block, or nonsense.
+            // This is padding or a corrupt length, so continue at the next block.
             at = (at + 1).next_multiple_of(BLOCK_SIZE);
             continue;
         }
@@ -180,13 +189,18 @@ pub fn repair_chunk(chunk: &mut [u8]) {
     }
 }
 
-/// Makes the checksum of one whole record right.
+/// Recomputes the checksum of the history record that fills `record`.
+///
+/// # Panics
+///
+/// Panics if `record` is shorter than 8 bytes.
 pub fn repair_record(record: &mut [u8]) {
     let crc = crc32fast::hash(&record[8..]);
     set_word(record, 4, crc);
 }
 
-/// The table of a chunk that begins with record 1, with these bytes as rows and all else right.
+/// Builds the record table of a chunk whose first sequence number is 1. It uses `rows` as the table's rows
+/// and adds a valid trailer.
 pub fn table_of(rows: &[u8]) -> Vec<u8> {
     const ROW: usize = 12;
     let rows = &rows[..rows.len() - rows.len() % ROW];

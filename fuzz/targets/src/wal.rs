@@ -1,4 +1,5 @@
-//! The log's files with bytes changed: recovery keeps what counts, cuts, or refuses.
+//! Fuzzes WAL recovery with corrupt segment files. Recovery may keep the entries, truncate the log or fail,
+//! but its result must be consistent and repeatable.
 
 use engine::disk::FileName;
 use engine::disk::mem::MemDisk;
@@ -8,8 +9,20 @@ use engine::wal::{EntryId, inspect, open, recover};
 use crate::input::{Edit, Input};
 use crate::stored;
 
-/// The first byte: checksums made right, chain made right, a group, something applied. Then edits of the segments. If
-/// the first byte is 255, the rest is a segment of its own.
+/// Applies the edits in `data` to the segments of a valid WAL, then recovers and opens it.
+///
+/// The first byte holds options, and the remaining bytes are the edits:
+///
+/// - Bit 0 recomputes the checksums after the edits.
+/// - Bit 1 also repairs the checksum chain between blocks.
+/// - Bit 2 recovers as a member of a cluster with several voters.
+/// - Bit 3 recovers with a nonzero applied index.
+///
+/// If the first byte is 255, the remaining bytes are instead the whole contents of the only segment.
+///
+/// # Panics
+///
+/// Panics if the recovered entries have a gap, or if a second recovery fails or returns different entries.
 pub fn target(data: &[u8]) {
     let mut input = Input(data);
     let mode = input.byte();
@@ -18,13 +31,16 @@ pub fn target(data: &[u8]) {
     let voters = if mode & 4 == 0 { Voters::Single } else { Voters::Group };
     let applied = if mode & 8 == 0 { EntryId::default() } else { EntryId { index: 4, term: 2 } };
     let Ok(recovered) = recover(&mut disk, stored::IDENTITY, applied, voters) else { return };
-    assert!(recovered.entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index), "a gap");
+    assert!(
+        recovered.entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index),
+        "the recovered entries have a gap"
+    );
     if open(&mut disk, &recovered, stored::log_config(), 1 << 42).is_err() {
         return;
     }
-    let again =
-        recover(&mut disk, stored::IDENTITY, applied, voters).expect("what was just opened opens again");
-    assert_eq!(again.entries, recovered.entries, "entries changed by a restart");
+    let again = recover(&mut disk, stored::IDENTITY, applied, voters)
+        .expect("cannot recover a WAL that was just opened");
+    assert_eq!(again.entries, recovered.entries, "a restart changed the recovered entries");
 }
 
 fn edited(mode: u8, mut input: Input<'_>) -> MemDisk {
@@ -36,7 +52,7 @@ fn edited(mode: u8, mut input: Input<'_>) -> MemDisk {
     }
     let logs: Vec<_> =
         stored::files(&mut disk).into_iter().filter(|name| matches!(name, FileName::Log(_))).collect();
-    let content = |name: &FileName| disk.content(*name).expect("it was listed").to_vec();
+    let content = |name: &FileName| disk.content(*name).expect("the file was just listed").to_vec();
     let mut contents: Vec<Vec<u8>> = logs.iter().map(content).collect();
     while let Some(edit) = input.edit() {
         let part = usize::from(edit.part) % contents.len();
@@ -51,14 +67,15 @@ fn edited(mode: u8, mut input: Input<'_>) -> MemDisk {
     disk
 }
 
-/// Places that matter: headers, frames, the copy of a head.
+/// Returns edits to block headers, entry frames, and both copies of a segment header.
 pub fn seeds() -> Vec<Vec<u8>> {
     let edit = |part, at, bytes: &[u8]| Edit { part, at, bytes }.encode();
     let with_mode = |mode: u8, edits: &[Vec<u8>]| [&[mode][..], &edits.concat()].concat();
     vec![
         vec![0],
         vec![11],
-        // A torn block, a lost head, numbers of entries and blocks, the body's length, frames.
+        // These cover a torn block, a lost segment header, entry and block numbers, the body length, and
+        // frames.
         with_mode(0, &[edit(0, 4096 * 3 + 200, b"torn")]),
         with_mode(4, &[edit(1, 0, &[0; 15]), edit(1, 0xf000, &[0; 15])]),
         with_mode(1, &[edit(0, 4096 + 48, &[9]), edit(0, 4096 + 104, &[8])]),

@@ -1,17 +1,20 @@
-//! Every target over its corpus and over mutations of it: no panic, no input that takes long, no memory without a bound.
-#![allow(clippy::disallowed_methods, reason = "the corpus is in files, and slowness is a finding")]
+//! Runs every fuzz target on its corpus and on a fixed sequence of mutations. No input may cause a panic, use
+//! more than a few seconds of CPU time, or exhaust the address space limit.
+#![allow(clippy::disallowed_methods, reason = "the tests read the corpus from files")]
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::time::{ClockId, clock_gettime};
 use targets::mutate::{Random, mutate};
 use targets::{TARGETS, Target, corpus};
 
-/// No input may take longer, on a busy machine too.
-const TIME_MAX: Duration = Duration::from_secs(3);
+/// The CPU time allowed for one input. It is not elapsed time, so a busy machine cannot fail the test.
+const CPU_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Address space of the process: a decoder that believes a length of gigabytes ends it.
+/// The address space limit of the test process. A decoder that allocates gigabytes because of a corrupt
+/// length field exceeds it and aborts the test.
 const ADDRESS_SPACE_BYTES_MAX: u64 = 3 << 30;
 
 fn folder(target: &Target) -> PathBuf {
@@ -25,13 +28,23 @@ fn inputs(target: &Target) -> Vec<Vec<u8>> {
     paths.iter().map(|path| std::fs::read(path).unwrap()).collect()
 }
 
-/// Runs one input; a panic is told with the bytes that led to it.
+fn thread_cpu_time() -> Duration {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// Runs `target` on one input. If it panics or is too slow, the failure message includes the input bytes.
 fn run(target: &Target, input: &[u8], what: &str) {
-    let start = Instant::now();
+    let start = thread_cpu_time();
     let outcome = std::panic::catch_unwind(|| (target.run)(input));
     assert!(outcome.is_ok(), "{} panicked on {what}: b\"{}\"", target.name, input.escape_ascii());
-    let time = start.elapsed();
-    assert!(time < TIME_MAX, "{} took {time:?} for {what}: b\"{}\"", target.name, input.escape_ascii());
+    let time = thread_cpu_time() - start;
+    assert!(
+        time < CPU_TIME_MAX,
+        "{} used {time:?} of CPU time on {what}: b\"{}\"",
+        target.name,
+        input.escape_ascii()
+    );
 }
 
 fn fuzz(name: &str) {
@@ -40,7 +53,7 @@ fn fuzz(name: &str) {
     let target = TARGETS.iter().find(|target| target.name == name).unwrap();
     let inputs = inputs(target);
     for (n, input) in inputs.iter().enumerate() {
-        run(target, input, &format!("file {n} of the corpus"));
+        run(target, input, &format!("corpus file {n}"));
     }
     let mut random = Random::new(1);
     for round in 0..target.rounds {
@@ -59,7 +72,7 @@ macro_rules! fuzzed {
         )*
 
         #[test]
-        fn all_targets_are_fuzzed() {
+        fn every_target_has_a_test() {
             let names = TARGETS.map(|target| target.name);
             assert_eq!(names, [$(stringify!($name)),*]);
         }
@@ -69,11 +82,15 @@ macro_rules! fuzzed {
 fuzzed!(grpc hpack pb command wal index history meta peer);
 
 #[test]
-fn the_corpus_is_what_the_targets_say() {
+fn checked_in_corpus_matches_the_generated_seeds() {
     for target in &TARGETS {
         for (name, bytes) in corpus(target) {
             let found = std::fs::read(folder(target).join(&name)).unwrap_or_default();
-            assert!(found == bytes, "{}/{name} is old: cargo run -p kontiki-fuzz-targets", target.name);
+            assert!(
+                found == bytes,
+                "corpus file {}/{name} is out of date; run `cargo run -p kontiki-fuzz-targets`",
+                target.name
+            );
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Which CPUs are there, and which one hears from the disk?
+//! Finds the CPUs that this process may use, and the CPU that handles a disk's interrupts.
 //!
-//! A completion that arrives on the CPU that waits for it saves a wake-up of another: on a disk with one
-//! queue, that is a fifth of a log write. The answer is pieced together from /sys and /proc/interrupts and
-//! may well be "unknown".
+//! If a disk completion arrives on the CPU that is waiting for it, no other CPU has to be woken. On a disk
+//! with one queue, that saves a fifth of the latency of a WAL write. The interrupt's CPU is inferred from
+//! `/sys` and `/proc/interrupts`, which is not possible on every host.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,7 @@ use std::path::Path;
 
 use rustix::thread::{CpuSet, sched_getaffinity};
 
-/// CPUs this process may run on, ascending.
+/// Returns the CPUs on which this process may run, in ascending order.
 pub fn allowed() -> Vec<usize> {
     match sched_getaffinity(None) {
         Ok(set) => (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect(),
@@ -19,24 +19,24 @@ pub fn allowed() -> Vec<usize> {
     }
 }
 
-/// Where a disk's completions arrive.
+/// The distribution of a disk's completion interrupts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskInterrupt {
-    /// The CPU that took most of them.
+    /// The CPU that has handled most of the interrupts.
     pub cpu: usize,
-    /// How many interrupts, and so queues, the disk has in use.
+    /// The number of the disk's interrupt lines, and therefore queues, that have been used.
     pub queues: usize,
 }
 
-/// The interrupt of the disk below `dir`; `None` when it cannot be told.
+/// Returns the interrupt distribution of the disk that holds `dir`, or `None` if it cannot be determined.
 pub fn disk_interrupt(dir: &Path) -> Option<DiskInterrupt> {
     let device = fs::metadata(dir).ok()?.dev();
     let names = device_names(Path::new("/sys/dev/block"), device)?;
     busiest(&fs::read_to_string("/proc/interrupts").ok()?, &names)
 }
 
-/// Names on the path of a block device in /sys: controller, disk, partition; for a stacked device those below
-/// it.
+/// Returns the components of a block device's path in `/sys`, which name its controller, disk and partition.
+/// For a stacked device such as a RAID array, it includes those of the underlying devices.
 fn device_names(sys: &Path, device: u64) -> Option<BTreeSet<String>> {
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let path = sys.join(format!("{major}:{minor}")).canonicalize().ok()?;
@@ -52,7 +52,8 @@ fn components(path: &Path) -> BTreeSet<String> {
     path.components().map(|part| part.as_os_str().to_string_lossy().into_owned()).collect()
 }
 
-/// The CPU with the most interrupts among the rows of /proc/interrupts that belong to one of `names`.
+/// Finds the CPU with the most interrupts in the rows of `/proc/interrupts` that belong to a device in
+/// `names`.
 fn busiest(interrupts: &str, names: &BTreeSet<String>) -> Option<DiskInterrupt> {
     let mut lines = interrupts.lines();
     let cpus: Vec<usize> = lines
@@ -76,7 +77,8 @@ fn busiest(interrupts: &str, names: &BTreeSet<String>) -> Option<DiskInterrupt> 
     (*most > 0).then(|| DiskInterrupt { cpu: cpus[at], queues })
 }
 
-/// `virtio1-req.0` is a queue of virtio1 and `nvme0q3` of nvme0; `nvme0q0` takes orders only.
+/// Returns whether `label` names an I/O queue of a device in `names`. For example, `virtio1-req.0` belongs to
+/// `virtio1` and `nvme0q3` to `nvme0`. `nvme0q0` is excluded because it is the admin queue.
 fn is_queue_of(label: &str, names: &BTreeSet<String>) -> bool {
     names.iter().any(|name| match label.strip_prefix(name.as_str()) {
         Some("") => true,
@@ -109,7 +111,7 @@ mod tests {
          35:  0  0  99  PCI-MSIX  nvme1q1\n";
 
     #[test]
-    fn the_busiest_cpu_of_the_disk() {
+    fn cpu_with_most_interrupts_of_the_disk_is_found() {
         for (table, names, found) in [
             (VIRTIO, &["virtio1", "vda"] as &[&str], Some((1, 1))),
             (VIRTIO, &["virtio2"], None),
@@ -125,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn stacked_devices_name_what_is_below() {
+    fn stacked_device_includes_its_underlying_devices() {
         let dir = tempfile::tempdir().unwrap();
         let sys = dir.path().canonicalize().unwrap();
         let disk = sys.join("devices/pci/nvme0/nvme0n1");
@@ -140,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_may_run_somewhere() {
+    fn allowed_cpus_are_sorted_and_not_empty() {
         let cpus = allowed();
         assert!(!cpus.is_empty() && cpus.is_sorted());
     }

@@ -1,8 +1,8 @@
-//! Does a directory take direct IO, and in what units?
+//! Determines whether a directory supports direct I/O, and which alignment it needs.
 //!
-//! Tried, not looked up: a file is opened past the page cache, unlinked at once, and written in the smallest
-//! unit that works. tmpfs is refused by name, because newer kernels take the flag there and still keep
-//! everything in memory.
+//! The probe opens a temporary file with `O_DIRECT`, unlinks it, and writes to it with increasing alignments.
+//! tmpfs and ramfs are rejected by their file system type, because newer kernels accept `O_DIRECT` on tmpfs
+//! although the data stays in memory.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -13,55 +13,61 @@ use rustix::fs::{OFlags, fstatfs};
 
 use crate::Obstacle;
 
-/// Units to try, smallest first: sectors of old and of new disks.
+/// The alignments to try, in ascending order. They are the sector sizes of older and newer disks.
 const UNITS: [usize; 2] = [512, 4096];
 
-/// Magic numbers of file systems that live in memory, from linux/magic.h.
+/// The magic numbers of in-memory file systems, from `linux/magic.h`.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 const RAMFS_MAGIC: u64 = 0x8584_58f6;
 
-/// The unit, in bytes, in which files in `dir` can be written directly: offset, length and memory in
-/// multiples of it.
+/// Returns the alignment in bytes (512 or 4096) for direct I/O in `dir`. File offsets, lengths and buffer
+/// addresses must be multiples of it. The call blocks for up to two writes.
 ///
-/// Blocks for a few writes.
+/// # Errors
+///
+/// Returns a [`ProbeError`] if `dir` is not writable, is on an in-memory file system, or does not support
+/// direct I/O.
 pub fn unit(dir: &Path) -> Result<usize, Obstacle> {
     let refuse = |what: &str, error: &dyn std::fmt::Display| {
         let dir = dir.display();
         Obstacle(format!(
-            "{what} {dir} ({error}): name a directory on a local disk (ext4, xfs) with --data-dir"
+            "{what} {dir} ({error}): set --data-dir to a directory on a local disk (ext4 or XFS)"
         ))
     };
     let path = scratch(dir);
     let created = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
     drop(created.map_err(|error| refuse("cannot create a file in", &error))?);
     let opened = open_direct(&path);
-    // Unlinked before anything can go wrong, so that nothing is left behind.
+    // Unlink the file before checking the result, so that no error path leaves it behind.
     std::fs::remove_file(&path).map_err(|error| refuse("cannot remove a file in", &error))?;
-    let file = opened.map_err(|error| refuse("no direct IO in", &error))?;
+    let file = opened.map_err(|error| refuse("cannot use direct I/O in", &error))?;
     let kind = fstatfs(&file).map(|stat| stat.f_type as u64).unwrap_or(0);
     if [TMPFS_MAGIC, RAMFS_MAGIC].contains(&kind) {
         return Err(refuse(
-            "no direct IO in",
-            &"a file system in memory, which a restart of the host empties",
+            "cannot use direct I/O in",
+            &"it is an in-memory file system, which loses its contents when the host restarts",
         ));
     }
     smallest(|unit| write_unit(&file, unit)).map_err(|error| refuse("direct writes fail in", &error))
 }
 
-/// The smallest unit that `write` takes.
+/// Returns the smallest alignment for which `write` succeeds.
 fn smallest(write: impl Fn(usize) -> io::Result<()>) -> io::Result<usize> {
     let [small, large] = UNITS;
     match write(small).map(|()| small).or_else(|_| write(large).map(|()| large)) {
-        // A full disk says nothing against direct IO, and every disk of today takes the larger unit.
+        // A full disk does not rule out direct I/O, and every current disk accepts the larger alignment.
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(large),
         answer => answer,
     }
 }
 
-/// A name no file of the server has. In a container a start that was killed had the same one, and may have left it.
+/// Returns a path in `dir` for a temporary file that cannot clash with the server's own files.
+///
+/// Any existing file at that path is removed. Process IDs repeat in a container, so an earlier run that was
+/// killed may have left one.
 pub(super) fn scratch(dir: &Path) -> PathBuf {
     let path = dir.join(format!(".probe-{}-{:?}", std::process::id(), std::thread::current().id()));
-    // Usually there is none. Where it stays, creating it says why.
+    // The file usually does not exist. If it exists and cannot be removed, creating it reports the error.
     let _ = std::fs::remove_file(&path);
     path
 }
@@ -75,7 +81,7 @@ fn write_unit(file: &File, unit: usize) -> io::Result<()> {
     file.write_all_at(buf.as_slice(), unit as u64)
 }
 
-/// Zeroed memory at a multiple of `align`.
+/// A zero-filled buffer with the address alignment that direct I/O needs.
 pub(crate) struct AlignedBuf {
     memory: Vec<u8>,
     start: usize,
@@ -86,7 +92,7 @@ impl AlignedBuf {
     pub(crate) fn new(len: usize, align: usize) -> AlignedBuf {
         let memory = vec![0; len + align];
         let start = memory.as_ptr().align_offset(align);
-        assert!(start <= align, "no multiple of {align} within {align} bytes: {start}");
+        assert!(start <= align, "cannot align the buffer to {align} bytes: the offset would be {start}");
         AlignedBuf { memory, start, len }
     }
 
@@ -100,9 +106,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_answers_and_stays_clean() {
+    fn probe_ignores_a_leftover_file_and_leaves_none() {
         let dir = tempfile::tempdir().unwrap();
-        // The test host may keep its temporary files in memory; then the answer is no.
+        // The probe fails if the temporary directory is on an in-memory file system.
         if let Ok(unit) = unit(dir.path()) {
             assert!(UNITS.contains(&unit));
             std::fs::write(scratch(dir.path()), "left over").unwrap();
@@ -112,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_says_nothing_against_direct_io() {
+    fn smallest_working_alignment_is_chosen_even_on_a_full_disk() {
         let answer = |small: Option<ErrorKind>, large: Option<ErrorKind>| {
             let outcome = |kind: Option<ErrorKind>| kind.map_or(Ok(()), |kind| Err(kind.into()));
             smallest(|unit| outcome(if unit == 512 { small } else { large })).map_err(|error| error.kind())
@@ -125,15 +131,18 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_no_disk() {
+    fn in_memory_file_system_is_rejected() {
         let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
         let text = unit(dir.path()).unwrap_err().to_string();
-        assert!(text.starts_with("no direct IO in /dev/shm") && text.contains("--data-dir"), "{text}");
+        assert!(
+            text.starts_with("cannot use direct I/O in /dev/shm") && text.contains("--data-dir"),
+            "{text}"
+        );
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
-    fn a_missing_directory_is_named() {
+    fn error_for_a_missing_directory_names_it() {
         let text = unit(Path::new("/nonexistent")).unwrap_err().to_string();
         assert!(text.contains("/nonexistent"), "{text}");
     }

@@ -1,10 +1,12 @@
-//! How long until a write is durable: by `O_DSYNC`, and by a write with `fdatasync` after it?
+//! Measures the latency of a durable write in two ways: with `O_DSYNC`, and with a plain write followed by
+//! `fdatasync`.
 //!
-//! Both are timed in turns on one file that is written beforehand, as log segments are. The best time of each counts: whatever
-//! else uses the disk or the processors at a start only adds to some of them, and the choice holds for the life of the process.
+//! The two methods alternate on one file that is written beforehand, like a WAL segment. The lowest time of
+//! each is reported. Other activity during startup can only add to individual samples, and must not distort a
+//! choice that lasts for the whole process run.
 //!
-//! The writes here block, so what an asynchronous `O_DSYNC` write pays for its detour through a kernel worker
-//! is not in the numbers, however busy the host is.
+//! The writes are synchronous. The results therefore exclude the cost of handing an asynchronous `O_DSYNC`
+//! write to a kernel worker thread, which grows when the host is busy.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -16,30 +18,35 @@ use rustix::fs::OFlags;
 
 use super::direct::{AlignedBuf, scratch};
 
-/// A log block of the smallest size.
+/// The size of each write, which is that of the smallest WAL block.
 pub(crate) const BLOCK_BYTES: usize = 4096;
 
-/// The file's size; turns go round in it.
+/// The size of the test file, in blocks. Writes wrap around at its end.
 pub(crate) const BLOCKS: u64 = 64;
 
-/// Each way is timed at least so often, however slow the disk.
+/// The minimum number of samples per method, even if that exceeds the time budget.
 const SAMPLES_MIN: usize = 5;
 
-/// And never more often.
+/// The maximum number of samples per method.
 const SAMPLES_MAX: usize = 1000;
 
-/// Best times of one durable write.
+/// The lowest measured latencies of one durable write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlushTimes {
-    /// One `O_DSYNC` write.
+    /// The latency of an `O_DSYNC` write.
     pub dsync: Duration,
-    /// A write and an `fdatasync`.
+    /// The latency of a plain write followed by `fdatasync`.
     pub fdatasync: Duration,
-    /// How often each was timed.
+    /// The number of samples that were taken of each method.
     pub samples: usize,
 }
 
-/// Times both in `dir` for about `budget`. Blocks; the file is unlinked at once.
+/// Measures both methods in `dir`, and blocks for about `budget`. The temporary file is unlinked as soon as
+/// it is open.
+///
+/// # Errors
+///
+/// Returns an error if `dir` is not writable or does not support direct I/O, or if a write fails.
 pub fn measure(dir: &Path, budget: Duration) -> io::Result<FlushTimes> {
     let (dsync, plain) = open_both(dir)?;
     let buf = AlignedBuf::new(BLOCK_BYTES, BLOCK_BYTES);
@@ -49,8 +56,8 @@ pub fn measure(dir: &Path, budget: Duration) -> io::Result<FlushTimes> {
     })
 }
 
-/// A new file in `dir` of so many blocks, written and already unlinked, opened past the page cache with `O_DSYNC` and
-/// without.
+/// Creates an unlinked file in `dir` and fills it with [`BLOCKS`] blocks. Returns two direct I/O handles to
+/// it: the first with `O_DSYNC`, and the second without.
 pub(crate) fn open_both(dir: &Path) -> io::Result<(File, File)> {
     let path = scratch(dir);
     let opened = open_named(&path);
@@ -104,9 +111,10 @@ fn timed(work: impl FnOnce() -> io::Result<()>) -> io::Result<Duration> {
 mod tests {
     use super::*;
 
-    /// Of three members that started together, one or two took the slower way for good.
+    /// Regression test: when three members started at once, their interference made one or two of them choose
+    /// the slower method for the whole run.
     #[test]
-    fn a_busy_start_does_not_decide() {
+    fn slow_samples_do_not_affect_the_result() {
         let turns = [[261, 170], [838, 95], [91, 213], [412, 186], [335, 2000]];
         let best = best_of_turns(Duration::ZERO, |turn| Ok(turns[turn as usize].map(Duration::from_micros)))
             .unwrap();
@@ -114,9 +122,9 @@ mod tests {
     }
 
     #[test]
-    fn both_ways_are_timed_and_nothing_is_left() {
+    fn both_methods_are_measured_and_no_file_remains() {
         let dir = tempfile::tempdir().unwrap();
-        // Where direct IO is not to be had there is nothing to time.
+        // The measurement fails if the temporary directory does not support direct I/O.
         if let Ok(times) = measure(dir.path(), Duration::from_millis(1)) {
             assert!(times.samples >= SAMPLES_MIN);
             assert!(!times.dsync.is_zero() && !times.fdatasync.is_zero());

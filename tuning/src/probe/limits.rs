@@ -1,4 +1,5 @@
-//! How much memory may be locked, how many files opened?
+//! Reads and checks the process's limits on locked memory and open files, and divides the file descriptors
+//! between clients and storage.
 
 use std::fs;
 
@@ -6,31 +7,38 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::Obstacle;
 
-/// Below this the runtime refuses to start a ring.
+/// The minimum limit on locked memory, in bytes. The io_uring runtime does not start with less.
 pub const MEMLOCK_BYTES_MIN: u64 = 512 * 1024;
 
-/// Descriptors kept for files of the server's own; etcd ends when the limit is not above it.
+/// The file descriptors reserved for the server's own files. As in etcd, the limit must be higher than this
+/// number.
 const FDS_RESERVED: u64 = 150;
 
-/// A large store has more files than those: it gets a quarter of the rest, up to this many.
+/// The maximum number of additional descriptors for the files of a large store. The store receives a quarter
+/// of the unreserved descriptors, up to this number.
 const FDS_OF_STORE_MAX: u64 = 512;
 
-/// With this capability the limit of locked memory does not hold.
+/// The number of the capability that exempts a process from the limit on locked memory.
 const CAP_IPC_LOCK: u32 = 14;
 
-/// Who gets how many of the files that a process may have open. A crowd that had all of them would keep the store from its next
-/// file, and that is the end of a member.
+/// The division of the process's file descriptors between client connections and storage.
+///
+/// If clients could use every descriptor, the store would fail to open its next file, which is fatal for the
+/// member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Descriptors {
-    /// Connections of clients, on all cores together.
+    /// The maximum number of client connections, across all threads.
     pub clients: u64,
-    /// Files of the history that stay open for reads from the page cache: 16 GiB of it at most. As many are left to segments of
-    /// the log, and to removed files whose room is being given back.
+    /// The maximum number of history files that are kept open for reads from the page cache. This covers at
+    /// most 16 GiB of history.
+    ///
+    /// The same number of descriptors is left for WAL segments and for deleted files whose space is still
+    /// being freed.
     pub peeks: usize,
 }
 
 impl Descriptors {
-    /// Shares out a `limit` of [`open_files`].
+    /// Divides `limit`, as returned by [`open_files`]. `None` means that there is no limit.
     pub fn of(limit: Option<u64>) -> Descriptors {
         let rest = limit.unwrap_or(u64::MAX).saturating_sub(FDS_RESERVED);
         let of_store = (rest / 4).min(FDS_OF_STORE_MAX);
@@ -38,7 +46,7 @@ impl Descriptors {
     }
 }
 
-/// Bytes of memory this process may lock; `None` is no limit.
+/// Returns the number of bytes that this process may lock in memory, or `None` if there is no limit.
 pub fn memlock_bytes() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     match has_capability(&status, CAP_IPC_LOCK) {
@@ -47,25 +55,30 @@ pub fn memlock_bytes() -> Option<u64> {
     }
 }
 
-/// Files this process may have open; `None` is no limit.
+/// Returns the number of files that this process may have open, or `None` if there is no limit.
 pub fn open_files() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// Raises the limit of open files to what the system allows this process, as Go's runtime does for etcd: the lower one
-/// is for programs that use `select`.
+/// Raises the soft limit on open files to the hard limit, as the Go runtime does for etcd. The soft limit is
+/// low only to protect programs that use `select`.
 pub fn raise_open_files() {
     let limits = getrlimit(Resource::Nofile);
-    // Refused only if somebody lowers it meanwhile; then the lower one stays.
+    // This fails only if the hard limit was lowered in the meantime. The old soft limit then stays in effect.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limits.maximum, ..limits });
 }
 
-/// Whether `bytes` of lockable memory suffice for one ring.
+/// Checks that a locked memory limit of `bytes` is enough for one io_uring instance. `None` means that there
+/// is no limit.
+///
+/// # Errors
+///
+/// Returns a [`ProbeError`] if the limit is below [`MEMLOCK_BYTES_MIN`].
 pub fn check_memlock(bytes: Option<u64>) -> Result<(), Obstacle> {
     match bytes {
         Some(bytes) if bytes < MEMLOCK_BYTES_MIN => Err(Obstacle(format!(
-            "only {} KiB of memory may be locked and io_uring needs {}: raise the limit (ulimit -l, LimitMEMLOCK=, or \
-             the capability IPC_LOCK)",
+            "the locked memory limit is {} KiB, but io_uring needs {} KiB: raise the limit \
+             (ulimit -l, LimitMEMLOCK=) or grant the IPC_LOCK capability",
             bytes / 1024,
             MEMLOCK_BYTES_MIN / 1024
         ))),
@@ -73,18 +86,24 @@ pub fn check_memlock(bytes: Option<u64>) -> Result<(), Obstacle> {
     }
 }
 
-/// Whether `limit` open files leave any for clients.
+/// Checks that a limit of `limit` open files leaves descriptors for clients. `None` means that there is no
+/// limit.
+///
+/// # Errors
+///
+/// Returns a [`ProbeError`] if the limit is 150 or less. The message starts with etcd's text for this case.
 pub fn check_open_files(limit: Option<u64>) -> Result<(), Obstacle> {
     match limit {
         Some(limit) if limit <= FDS_RESERVED => Err(Obstacle(format!(
-            "file descriptor limit of etcd process is too low; please set higher: it is {limit} and must be above \
-             {FDS_RESERVED} (ulimit -n, LimitNOFILE=)"
+            "file descriptor limit of etcd process is too low; please set higher: it is {limit} \
+             and must be above {FDS_RESERVED} (ulimit -n, LimitNOFILE=)"
         ))),
         _ => Ok(()),
     }
 }
 
-/// Reads the effective capabilities of /proc/self/status.
+/// Returns whether capability number `bit` is in the effective set, given the contents of
+/// `/proc/self/status`.
 fn has_capability(status: &str, bit: u32) -> bool {
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     effective
@@ -97,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_have_bounds_and_cures() {
+    fn limits_below_the_minimum_are_rejected_with_a_remedy() {
         for (bytes, fine) in
             [(None, true), (Some(8 << 20), true), (Some(512 << 10), true), (Some(64 << 10), false)]
         {
@@ -110,7 +129,8 @@ mod tests {
         assert!(text.contains("64 KiB") && text.contains("LimitMEMLOCK="), "{text}");
     }
 
-    /// Files for peeks came on top of all that was shared out, and a crowd beside a list ended the member.
+    /// Regression test: open history files were not part of the budget, so many clients together with a large
+    /// range read exhausted the descriptors and stopped the member.
     #[test]
     fn clients_leave_descriptors_for_the_files_of_a_large_store() {
         for (limit, clients, peeks) in [(151, 1, 1), (256, 80, 13), (1024, 656, 109), (65_536, 64_874, 256)] {
@@ -119,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_are_bits() {
+    fn capability_is_read_from_the_effective_set() {
         for (status, has) in [
             ("Name:\tx\nCapEff:\t0000000000004000\n", true),
             ("CapEff:\t0000000000000000\n", false),

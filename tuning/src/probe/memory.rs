@@ -1,16 +1,19 @@
-//! How much memory may this process have?
+//! Determines how much memory is available to this process.
 
 use std::fs;
 
-/// Bytes of memory this process may have: what the machine has, or less where a control group says so. `None` if
-/// nothing tells.
+/// Returns the memory available to this process in bytes: the host's total, or the cgroup limit if that is
+/// lower. Returns `None` if it cannot be determined.
 pub fn memory_bytes() -> Option<u64> {
     let read = |path: &str| fs::read_to_string(path).ok();
     least(&read("/proc/meminfo")?, &read("/proc/self/cgroup").unwrap_or_default(), read)
 }
 
-/// The least of /proc/meminfo's total and the limits of the groups that /proc/self/cgroup names. A group's ancestors limit
-/// it as well; in a container its own path may not be there, and the root is what limits.
+/// Returns the minimum of the total in `/proc/meminfo` and the memory limits of the cgroups in
+/// `/proc/self/cgroup`.
+///
+/// The limits of a cgroup's ancestors apply too. Inside a container the cgroup's own path may not exist, and
+/// the limit is then found at the root.
 fn least(meminfo: &str, groups: &str, read: impl Fn(&str) -> Option<String>) -> Option<u64> {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let total = total.and_then(|text| text.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
@@ -27,7 +30,7 @@ fn least(meminfo: &str, groups: &str, read: impl Fn(&str) -> Option<String>) -> 
         };
         let mut path = path.trim_end_matches('/');
         loop {
-            // No limit is a word in version 2 and a very large number in version 1.
+            // "No limit" is the word `max` in cgroup v2, and a very large number in v1.
             all.extend(
                 read(&format!("{root}{path}/{file}")).and_then(|text| text.trim().parse::<u64>().ok()),
             );
@@ -45,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_limit_counts() {
+    fn lowest_of_host_memory_and_cgroup_limits_is_used() {
         let meminfo = "MemTotal:       16777216 kB\nMemFree: 1 kB\n";
         let check = |groups: &str, files: &[(&str, &str)], expected: Option<u64>| {
             let read = |path: &str| {

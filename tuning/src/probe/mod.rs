@@ -1,21 +1,22 @@
-//! Questions to the host.
+//! Probes that each determine one property of the host.
+//!
+//! - [`ring`]: whether this process can use io_uring.
+//! - [`limits`]: the limits on locked memory and open files.
+//! - [`memory`]: the amount of memory available to the process.
+//! - [`direct`]: whether a directory supports direct I/O, and with which alignment.
+//! - [`cpus`]: the usable CPUs, and the one that handles the disk's interrupts.
+//! - [`flush`]: the latency of a durable write, with `O_DSYNC` and with `fdatasync`.
 
-// May this process use io_uring?
 pub mod ring;
 
-// How much memory may be locked, how many files opened?
 pub mod limits;
 
-// How much memory it may have.
 pub mod memory;
 
-// Does a directory take direct IO, and in what units?
 pub mod direct;
 
-// Which CPUs are there, and which one hears from the disk?
 pub mod cpus;
 
-// How long until a write is durable, either way?
 pub mod flush;
 
 #[allow(unsafe_code)]

@@ -1,7 +1,8 @@
-//! May this process use io_uring?
+//! Determines whether this process can use io_uring.
 //!
-//! Ask before the runtime does: it panics over a blocked ring with a text that points elsewhere. Containers
-//! forbid io_uring by default (the seccomp profile RuntimeDefault), and so do some distributions by sysctl.
+//! The server checks this before it starts the io_uring runtime, which would otherwise panic with a
+//! misleading message. Containers block io_uring by default (the `RuntimeDefault` seccomp profile), and some
+//! distributions disable it with a sysctl.
 
 use std::fs;
 
@@ -10,60 +11,68 @@ use rustix::io::Errno;
 use super::ring_driver;
 use crate::Obstacle;
 
-/// 0 allows io_uring, 1 allows it to one group, 2 forbids it.
+/// The sysctl that controls io_uring: 0 allows it, 1 restricts it to one user group, and 2 disables it.
 const SYSCTL: &str = "/proc/sys/kernel/io_uring_disabled";
 
-/// The runtime uses operations of this kernel.
+/// The oldest kernel version that has all io_uring operations that the runtime uses.
 const KERNEL_MIN: (u32, u32) = (5, 8);
 
-/// Sets a small ring up and takes it down; an obstacle says what forbade it.
+/// Checks that io_uring works by creating a small instance and closing it again.
+///
+/// # Errors
+///
+/// Returns a [`ProbeError`] that names the likely cause and its remedy if the kernel is older than 5.8 or the
+/// instance cannot be created.
 pub fn allowed() -> Result<(), Obstacle> {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let sysctl = fs::read_to_string(SYSCTL).ok().and_then(|text| text.trim().parse().ok());
     explain(ring_driver::set_up().map(drop), &release, sysctl)
 }
 
+/// Interprets the result of `io_uring_setup`, given the kernel release and the value of [`SYSCTL`].
 fn explain(result: Result<(), Errno>, release: &str, sysctl: Option<u32>) -> Result<(), Obstacle> {
     let is_old = kernel_version(release).is_some_and(|version| version < KERNEL_MIN);
     let text = match (result, sysctl) {
         (Ok(()), _) if !is_old => return Ok(()),
         (Ok(()) | Err(Errno::NOSYS), _) if is_old => {
             let (major, minor) = KERNEL_MIN;
-            format!("the kernel {release} is too old for io_uring: run {major}.{minor} or newer")
+            format!("kernel {release} is too old for the io_uring backend: run {major}.{minor} or newer")
         }
         (Err(Errno::NOSYS), _) => {
-            "io_uring is hidden from this process, usually by a seccomp profile: allow io_uring_setup, \
+            "io_uring is not available, usually because of a seccomp profile: allow io_uring_setup, \
              io_uring_enter and io_uring_register in it"
                 .to_owned()
         }
         (Err(Errno::PERM | Errno::ACCESS), Some(2)) => {
-            "io_uring is switched off on this host: set the sysctl kernel.io_uring_disabled to 0".to_owned()
+            "io_uring is disabled on this host: set the sysctl kernel.io_uring_disabled to 0".to_owned()
         }
         (Err(Errno::PERM | Errno::ACCESS), Some(1)) => {
-            "io_uring is kept to one group on this host: set the sysctl kernel.io_uring_disabled to 0, or add this \
-             user to the group of kernel.io_uring_group"
+            "io_uring is restricted to one group on this host: set the sysctl kernel.io_uring_disabled to 0, \
+             or add this user to the group in kernel.io_uring_group"
                 .to_owned()
         }
         (Err(Errno::PERM | Errno::ACCESS), _) => {
-            "io_uring is forbidden to this process, usually by the container's seccomp profile: allow \
+            "io_uring is not permitted, usually because of the container's seccomp profile: allow \
              io_uring_setup, io_uring_enter and io_uring_register in it"
                 .to_owned()
         }
         (Err(Errno::NOMEM), _) => {
-            "io_uring got no memory: raise the limit of locked memory (ulimit -l, LimitMEMLOCK=) or the container's \
-             memory"
+            "cannot allocate memory for io_uring: raise the locked memory limit (ulimit -l, LimitMEMLOCK=) \
+             or the container's memory limit"
                 .to_owned()
         }
         (Err(Errno::MFILE | Errno::NFILE), _) => {
-            "io_uring got no file descriptor: raise the limit of open files (ulimit -n, LimitNOFILE=)".to_owned()
+            "cannot open a file descriptor for io_uring: raise the limit on open files \
+             (ulimit -n, LimitNOFILE=)"
+                .to_owned()
         }
-        (Err(error), _) => format!("io_uring does not work here ({error}): see the kernel's log for the reason"),
-        (Ok(()), _) => unreachable!("a ring on a new kernel is no obstacle"),
+        (Err(error), _) => format!("cannot set up io_uring ({error}): see the kernel's log for the reason"),
+        (Ok(()), _) => unreachable!("success on a supported kernel is handled by the first arm"),
     };
     Err(Obstacle(text))
 }
 
-/// `6.18.44-something` is (6, 18).
+/// Parses the major and minor version from a kernel release. For example, `6.18.44-generic` gives `(6, 18)`.
 fn kernel_version(release: &str) -> Option<(u32, u32)> {
     let mut parts = release.split(|c: char| !c.is_ascii_digit());
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
@@ -74,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_refusal_has_its_cure() {
+    fn every_setup_failure_names_a_remedy() {
         for (result, release, sysctl, cure) in [
             (Err(Errno::PERM), "6.1.0", Some(2), "set the sysctl kernel.io_uring_disabled to 0"),
             (Err(Errno::PERM), "6.6.0", Some(1), "kernel.io_uring_group"),
@@ -96,8 +105,8 @@ mod tests {
     }
 
     #[test]
-    fn the_question_can_be_asked() {
-        // Allowed or not, it comes back with an answer.
+    fn probe_does_not_panic_on_this_host() {
+        // The result depends on the host, so either outcome is acceptable.
         let _ = allowed();
     }
 }

@@ -1,13 +1,14 @@
-//! The one system call of this crate that has no safe wrapper.
+//! A wrapper for `io_uring_setup`, the only system call in this crate that has no safe binding.
 
 use std::os::fd::OwnedFd;
 
 use rustix::io::Errno;
 use rustix::io_uring::{io_uring_params, io_uring_setup};
 
-/// Sets a ring of two entries up; dropping the descriptor takes it down again.
+/// Creates an io_uring instance with two entries. Dropping the returned descriptor destroys it.
 pub(super) fn set_up() -> Result<OwnedFd, Errno> {
     let mut params = io_uring_params::default();
-    // SAFETY: `wq_fd` must be an open descriptor if the ATTACH_WQ flag is set; the default sets no flag.
+    // SAFETY: The call requires `wq_fd` to be an open descriptor if the `ATTACH_WQ` flag is set. The default
+    // parameters set no flags.
     unsafe { io_uring_setup(2, &mut params) }
 }

@@ -1,0 +1,138 @@
+//! Limits on in-flight messages and on memory, and the rejection of malformed messages. The thesis does not
+//! specify these; they complement the pipelining of §10.2.1.
+
+use super::helpers::*;
+
+#[test]
+fn window_limits_unacknowledged_appends() {
+    let mut config = config_without_pre_vote();
+    config.inflight_count_max = 2;
+    let mut raft = member_with(config, 3, 1, &[]);
+    raft.campaign();
+    run(&mut raft);
+    step(&mut raft, 2, 2, vote_reply(true));
+    step(&mut raft, 2, 2, matched(1));
+    let to_second = |sent: Vec<Message>| sent.into_iter().filter(|message| message.to == MemberId(2)).count();
+    let propose = |raft: &mut Raft| {
+        raft.propose([Bytes::from_static(b"a")]).unwrap();
+        to_second(run(raft))
+    };
+    assert_eq!([propose(&mut raft), propose(&mut raft), propose(&mut raft)], [1, 1, 0]);
+    let sent = step(&mut raft, 2, 2, matched(2));
+    assert!(to_second(sent) >= 1, "an acknowledgement must free space in the window");
+}
+
+#[test]
+fn uncommitted_bytes_are_bounded_and_one_entry_always_fits() {
+    let mut config = config_without_pre_vote();
+    config.uncommitted_bytes_max = 200;
+    let mut raft = member_with(config, 3, 1, &[]);
+    raft.campaign();
+    run(&mut raft);
+    step(&mut raft, 2, 2, vote_reply(true));
+    step(&mut raft, 2, 2, matched(1));
+    let mut entries = (0..10).map(|_| Bytes::from(vec![0; 1_000]));
+    let proposed = raft.propose(&mut entries).unwrap();
+    assert_eq!(proposed.first, proposed.last, "one entry is accepted although it exceeds the limit");
+    assert_eq!(entries.len(), 9, "the remaining entries stay in the iterator");
+    assert_eq!(raft.propose(&mut entries), Err(ProposeError::TooManyRequests));
+    run(&mut raft);
+    step(&mut raft, 2, 2, matched(2));
+    assert!(raft.propose(&mut entries).is_ok(), "committing must release the quota");
+}
+
+#[test]
+fn committed_entries_hold_quota_until_durable_on_the_leader() {
+    let mut config = config_without_pre_vote();
+    config.uncommitted_bytes_max = 200;
+    let mut raft = member_with(config, 3, 1, &[]);
+    raft.campaign();
+    run(&mut raft);
+    step(&mut raft, 2, 2, vote_reply(true));
+    step(&mut raft, 2, 2, matched(1));
+    raft.propose([Bytes::from(vec![0; 1_000])]).unwrap();
+    let (to, from) = (MemberId(1), MemberId(2));
+    raft.step(Message { from, to, term: Term(2), payload: matched(2) }).unwrap();
+    raft.step(Message { from: MemberId(3), to, term: Term(2), payload: matched(2) }).unwrap();
+    assert_eq!((raft.commit_index(), raft.durable_index()), (LogIndex(2), LogIndex(1)));
+    assert_eq!(raft.propose([Bytes::new()]), Err(ProposeError::TooManyRequests));
+    run(&mut raft);
+    assert!(raft.propose([Bytes::new()]).is_ok(), "completing the write must release the quota");
+}
+
+#[test]
+fn apply_gap_rejects_normal_proposals_before_critical_ones() {
+    let mut config = config_without_pre_vote();
+    config.apply_gap_max = 10;
+    let mut raft = member_with(config, 1, 1, &[]);
+    raft.campaign();
+    run(&mut raft);
+    let commit = |raft: &mut Raft, count: usize| {
+        let result = raft.propose_critical((0..count).map(|_| Bytes::new()));
+        if let Some(write) = raft.poll_append() {
+            raft.persisted(write.position);
+        }
+        result.map(|_| ())
+    };
+    let propose_normal = |raft: &mut Raft| raft.propose([]).map(|_| ());
+    commit(&mut raft, 10).unwrap();
+    assert_eq!(propose_normal(&mut raft), Ok(()), "a gap equal to the limit is allowed");
+    commit(&mut raft, 1).unwrap();
+    assert_eq!(propose_normal(&mut raft), Err(ProposeError::TooManyRequests));
+    commit(&mut raft, 9).unwrap();
+    commit(&mut raft, 1).unwrap();
+    assert_eq!(commit(&mut raft, 1), Err(ProposeError::TooManyRequests));
+    run(&mut raft);
+    assert_eq!(propose_normal(&mut raft), Ok(()));
+}
+
+/// Regression test: with etcd's limit of 5,000, one committed batch from 10,000 clients caused the next batch
+/// to be rejected.
+#[test]
+fn default_apply_gap_allows_consecutive_batches_of_ten_thousand() {
+    let mut raft = member_with(config_without_pre_vote(), 1, 1, &[]);
+    raft.campaign();
+    run(&mut raft);
+    for _ in 0..2 {
+        raft.propose((0..10_000).map(|_| Bytes::new())).unwrap();
+        let write = raft.poll_append().unwrap();
+        raft.persisted(write.position);
+    }
+}
+
+fn invalid_message_is_rejected(change: fn(&mut Message), expected: StepError) {
+    let mut raft = member(3, 2, &[1]);
+    let payload = append((1, 1), entries_from(2, &[2, 2]), 0);
+    let mut message = Message { from: MemberId(2), to: MemberId(1), term: Term(2), payload };
+    change(&mut message);
+    assert_eq!(raft.step(message), Err(expected));
+    assert_eq!((raft.poll_append(), raft.poll_message(), raft.leader()), (None, None, None));
+}
+
+fn add_malformed_conf_change(message: &mut Message) {
+    let entry = Entry { kind: EntryKind::ConfChange, ..entries_from(2, &[2])[0].clone() };
+    message.payload = append((1, 1), vec![entry], 0);
+}
+
+cases! {
+    invalid_message_is_rejected {
+        if_addressed_to_another_member: (|m| m.to = MemberId(3), StepError::Misdelivered);
+        if_sent_by_the_receiver: (|m| m.from = MemberId(1), StepError::Misdelivered);
+        if_the_sender_id_is_zero: (|m| m.from = MemberId(0), StepError::Misdelivered);
+        if_the_term_is_out_of_range: (|m| m.term = Term(u64::MAX), StepError::Malformed);
+        if_the_index_is_out_of_range:
+            (|m| m.payload = append((u64::MAX, 1), vec![], 0), StepError::Malformed);
+        if_entries_leave_a_gap:
+            (|m| m.payload = append((1, 1), entries_from(3, &[2]), 0), StepError::Malformed);
+        if_terms_decrease:
+            (|m| m.payload = append((1, 1), entries_from(2, &[2, 1]), 0), StepError::Malformed);
+        if_an_entry_has_a_later_term:
+            (|m| m.payload = append((1, 1), entries_from(2, &[3]), 0), StepError::Malformed);
+        if_prev_term_is_a_later_term: (|m| m.payload = append((1, 3), vec![], 0), StepError::Malformed);
+        if_the_match_index_is_out_of_range: (|m| m.payload = matched(u64::MAX), StepError::Malformed);
+        if_a_conf_change_is_malformed: (add_malformed_conf_change, StepError::Malformed);
+        if_the_snapshot_has_a_later_term: (|m| m.payload = snapshot(5, 3), StepError::Malformed);
+        if_the_snapshot_has_no_voters:
+            (|m| m.payload = snapshot_of(5, 1, ConfState::default()), StepError::Malformed);
+    }
+}

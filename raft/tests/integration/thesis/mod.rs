@@ -1,0 +1,13 @@
+//! Tests for the individual rules of Ongaro's thesis, "Consensus: Bridging Theory and Practice" (2014).
+//!
+//! Most tests run only member 1 and construct the messages of the other members with [`helpers`]. Tests that
+//! need several running members use the cluster in [`harness`](crate::harness).
+
+mod bounds;
+mod elections;
+mod helpers;
+mod membership;
+mod reads;
+mod recovering;
+mod replication;
+mod safety;

@@ -1,0 +1,89 @@
+//! Linearizable reads (§6.4).
+
+use super::helpers::*;
+
+/// Each echo is a pair of the sender and a relative round number: 0 is the round before the read's, and 1 is
+/// the read's own round.
+fn read_is(voters: u64, learners: &[u64], echoes: &[(u64, u64)], expected: bool) {
+    let mut raft = leader(voters, 2, &[1]);
+    for &id in learners {
+        let op = ConfChangeOp::AddLearner;
+        raft.apply_conf_change(&ConfChange { op, member: MemberId(id), context: Bytes::new() });
+    }
+    (2..=voters).for_each(|from| drop(step(&mut raft, from, 2, matched(2))));
+    let round = raft.read_index().unwrap();
+    run(&mut raft);
+    for &(from, echoed) in echoes {
+        step(&mut raft, from, 2, echo(ReadRound(round.0 - 1 + echoed)));
+    }
+    let confirmed = raft.poll_read();
+    assert_eq!(confirmed.is_some_and(|read| read.round == round), expected);
+}
+
+cases! {
+    read_is {
+        confirmed_by_a_single_voter: (1, &[], &[], true);
+        not_confirmed_without_an_echo: (3, &[], &[], false);
+        confirmed_by_two_of_three: (3, &[], &[(2, 1)], true);
+        not_confirmed_by_an_older_round: (3, &[], &[(2, 0)], false);
+        not_confirmed_by_two_of_four: (4, &[], &[(2, 1)], false);
+        not_confirmed_by_two_of_five: (5, &[], &[(2, 1)], false);
+        not_confirmed_by_a_duplicated_echo: (5, &[], &[(2, 1), (2, 1)], false);
+        confirmed_by_three_of_five: (5, &[], &[(2, 1), (3, 1)], true);
+        not_confirmed_by_a_learner: (3, &[4], &[(4, 1)], false);
+        not_confirmed_by_a_non_member: (3, &[], &[(9, 1)], false);
+        confirmed_by_an_echo_of_a_higher_round: (3, &[], &[(2, 7)], true);
+    }
+}
+
+#[test]
+fn echo_of_a_future_round_does_not_confirm_a_later_read() {
+    let mut raft = leader(3, 2, &[1]);
+    step(&mut raft, 2, 2, matched(2));
+    step(&mut raft, 2, 2, echo(ReadRound(1_000)));
+    raft.read_index().unwrap();
+    run(&mut raft);
+    assert_eq!(raft.poll_read(), None);
+}
+
+#[test]
+fn new_leader_confirms_no_read_before_its_first_commit() {
+    let mut raft = leader(3, 2, &[1]);
+    let round = raft.read_index().unwrap();
+    run(&mut raft);
+    step(&mut raft, 2, 2, echo(ReadRound(9)));
+    assert_eq!(raft.poll_read(), None);
+    step(&mut raft, 2, 2, matched(2));
+    step(&mut raft, 2, 2, echo(round));
+    let read = raft.poll_read().unwrap();
+    assert_eq!((read.round, read.index), (round, LogIndex(2)));
+}
+
+#[test]
+fn reelected_leader_does_not_confirm_reads_from_its_earlier_term() {
+    // Another leader may have committed entries beyond the round's index in the meantime.
+    let mut raft = leader(3, 2, &[1]);
+    step(&mut raft, 2, 2, matched(2));
+    let round = raft.read_index().unwrap();
+    run(&mut raft);
+    step(&mut raft, 3, 3, heartbeat(0));
+    tick(&mut raft, 20);
+    step(&mut raft, 2, 4, vote_reply(true));
+    assert_eq!((raft.role(), raft.term()), (Role::Leader, Term(4)));
+    step(&mut raft, 2, 4, matched(3));
+    step(&mut raft, 2, 4, echo(round));
+    assert_eq!(raft.poll_read(), None);
+}
+
+#[test]
+fn follower_read_requires_a_known_leader_and_is_sent_to_it() {
+    assert_eq!(member(3, 2, &[1]).read_index(), Err(ReadError::NoLeader));
+    let mut raft = member(3, 2, &[1]);
+    step(&mut raft, 2, 2, heartbeat(0));
+    assert!(raft.read_index().is_ok());
+    let sent = run(&mut raft);
+    assert!(
+        matches!(sent[..], [Message { to: MemberId(2), payload: Payload::ReadIndex { .. }, .. }]),
+        "{sent:?}"
+    );
+}
