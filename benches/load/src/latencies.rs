@@ -1,13 +1,13 @@
-//! Latencies in an HDR histogram (Gil Tene): as much memory for a run of hours as for one of a second.
+//! Latency recording with an HDR histogram (Gil Tene), whose size does not depend on the length of a run.
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// Longer ones count as this.
+/// Latencies above this limit are recorded as the limit.
 const LONGEST: Duration = Duration::from_secs(3600);
 
-/// Every latency of a run, to three digits.
+/// A histogram of request latencies with a precision of three significant digits.
 #[derive(Clone, Debug)]
 pub struct Latencies {
     nanos: Histogram<u64>,
@@ -16,28 +16,29 @@ pub struct Latencies {
 impl Default for Latencies {
     fn default() -> Latencies {
         Latencies {
-            nanos: Histogram::new_with_max(LONGEST.as_nanos() as u64, 3).expect("the bounds are sound"),
+            nanos: Histogram::new_with_max(LONGEST.as_nanos() as u64, 3)
+                .expect("the histogram bounds are valid"),
         }
     }
 }
 
 impl Latencies {
-    /// Adds one.
+    /// Records one latency. A latency of more than an hour is recorded as one hour.
     pub fn add(&mut self, latency: Duration) {
         self.nanos.saturating_record(latency.min(LONGEST).as_nanos() as u64);
     }
 
-    /// How many there are.
+    /// Returns the number of recorded latencies.
     pub fn len(&self) -> usize {
         self.nanos.len() as usize
     }
 
-    /// Whether there are none.
+    /// Returns whether no latency has been recorded.
     pub fn is_empty(&self) -> bool {
         self.nanos.is_empty()
     }
 
-    /// The latency that `quantile` (0 to 1) of all do not exceed; 0 if there are none.
+    /// Returns the latency at `quantile`, which ranges from 0 to 1, or zero if the histogram is empty.
     pub fn quantile(&self, quantile: f64) -> Duration {
         Duration::from_nanos(self.nanos.value_at_quantile(quantile))
     }
@@ -48,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_never_too_good_and_right_to_three_digits() {
+    fn quantiles_round_up_and_are_accurate_to_three_digits() {
         let mut latencies = Latencies::default();
         assert_eq!(latencies.quantile(0.5), Duration::ZERO);
         (1..=100).rev().for_each(|ms| latencies.add(Duration::from_millis(ms)));

@@ -1,87 +1,104 @@
-//! One run of a plan: connections served in turn from one thread, until the time or the requests are used up.
+//! The run loop, which drives all connections from one thread until a plan's duration or request count is
+//! reached.
 
 use std::io;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use super::caller::{Caller, Unary};
-use super::crowd::{COARSE_WAIT, Crowd};
+use super::connection::{Caller, Unary};
 use super::latencies::Latencies;
+use super::poller::{COARSE_WAIT, Crowd};
 use super::socket::Target;
 use super::workload::{Keys, Workload, scatter};
 
-/// After the end of a run its last requests may take this long.
+/// How long a run waits after its end for the requests that are still in flight.
 pub const DRAIN_MAX: Duration = Duration::from_secs(10);
-/// An open loop ends when it is so far behind: that is an overload, not a measurement.
+/// An open loop stops when it falls this far behind its schedule. The server is then overloaded, and the
+/// latencies would only measure the length of the queue.
 const BEHIND_MAX: Duration = Duration::from_millis(500);
 
-/// When requests are sent.
+/// Determines when requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pace {
-    /// So many streams of each connection are always under way.
+    /// Each connection keeps a fixed number of requests in flight, and sends a new one as soon as one
+    /// completes.
     Closed {
-        /// Streams a connection.
+        /// The number of requests in flight on each connection.
         streams: usize,
     },
-    /// So many requests a second, whatever the server does.
+    /// Requests are sent at a fixed rate, regardless of how fast the server responds.
     Open {
-        /// Requests a second over all connections.
+        /// Requests per second, summed over all connections. Must be positive.
         rate: f64,
     },
 }
 
-/// A run.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// What is asked.
+    /// The requests to send.
     pub workload: Workload,
-    /// Over how many connections.
+    /// The number of connections, at least 1.
     pub connections: usize,
-    /// When.
+    /// Whether the run is a closed or an open loop.
     pub pace: Pace,
-    /// For how long.
+    /// The maximum duration of the run.
     pub duration: Duration,
-    /// At most so many requests; with that many keys or more, each key once in order.
+    /// The maximum number of requests, if any.
+    ///
+    /// If this is at least the number of keys, the key numbers are used in order from 0, which fills a store
+    /// with each key once. Otherwise keys are chosen at random.
     pub requests: Option<u64>,
-    /// Chooses the keys.
+    /// The seed for the random choice of keys.
     pub seed: u64,
 }
 
-/// What a run measured.
+/// The measurements of a run.
 #[derive(Clone, Debug)]
 pub struct Summary {
-    /// Requests answered.
+    /// The number of operations that completed within `elapsed`, including failed ones.
     pub answered: u64,
-    /// Of those, not with OK.
+    /// The number of operations that failed or never received a response.
     pub failures: u64,
-    /// The first failure.
+    /// A description of the first error response, if there was one.
     pub failure: Option<String>,
-    /// From the first request to the end of the run.
+    /// The time from the first request to the end of the run.
     pub elapsed: Duration,
-    /// All operations of the run, with those answered after its end: the server's CPU time is for these.
+    /// The number of completed operations, including those that completed after the end of the run. Divide
+    /// the server's CPU time by this number to get the cost of one operation.
     pub operations: u64,
-    /// Of all answers.
+    /// The latencies of all completed requests.
     pub latencies: Latencies,
-    /// Whether an open loop went on to its end: the server kept up with its rate.
+    /// Whether the server sustained the rate of an open loop until the end. Always true for a closed loop.
     pub kept_up: bool,
 }
 
 impl Summary {
-    /// Answers a second.
+    /// Returns the throughput in operations per second.
     pub fn rate(&self) -> f64 {
         self.answered as f64 / self.elapsed.as_secs_f64()
     }
 }
 
-/// Carries out `plan` against the server at `target`.
+/// Runs `plan` against the server at `target`.
+///
+/// # Errors
+///
+/// Returns an error if a connection cannot be established or breaks. Error responses do not end the run; they
+/// are counted in [`Summary::failures`].
 pub fn run(target: &Target, plan: &Plan) -> io::Result<Summary> {
     run_watched(target, plan, &mut |_| ControlFlow::Continue(()))
 }
 
-/// Hears again and again how many answers there are, and may end the run.
+/// A callback that receives the number of completed requests after each iteration of the run loop. It can end
+/// the run by returning [`ControlFlow::Break`].
 pub type Progress<'a> = &'a mut dyn FnMut(usize) -> ControlFlow<()>;
 
-/// The same, for as long as `progress` wants.
+/// Runs `plan` against the server at `target`, and reports to `progress`, which can end the run early.
+///
+/// # Errors
+///
+/// Returns an error if a connection cannot be established or breaks.
 pub fn run_watched(target: &Target, plan: &Plan, progress: Progress<'_>) -> io::Result<Summary> {
     let open = |_| Unary::open(target, &plan.workload);
     let mut connections = (0..plan.connections).map(open).collect::<io::Result<Vec<_>>>()?;
@@ -89,7 +106,8 @@ pub fn run_watched(target: &Target, plan: &Plan, progress: Progress<'_>) -> io::
     run_with(connections, plan, progress)
 }
 
-/// Waits until the server has said its first words to each: with ten thousand that takes a second, which is no part of a rate.
+/// Waits until the server has sent something on every connection. With ten thousand connections the
+/// handshakes take a second, which must not count towards the measured rate.
 fn greet(connections: &mut [Unary]) -> io::Result<()> {
     let (mut crowd, end) = (Crowd::new()?, Instant::now() + DRAIN_MAX);
     let mut is_greeted = vec![false; connections.len()];
@@ -103,7 +121,11 @@ fn greet(connections: &mut [Unary]) -> io::Result<()> {
     Ok(())
 }
 
-/// The same over connections that are open.
+/// Runs `plan` on connections that are already open. [`Plan::connections`] is ignored.
+///
+/// # Errors
+///
+/// Returns an error if a connection breaks or cannot be polled.
 pub fn run_with<C: Caller>(connections: Vec<C>, plan: &Plan, progress: Progress<'_>) -> io::Result<Summary> {
     let keys = match plan.requests {
         Some(requests) if requests >= plan.workload.keys => Keys::InOrder(0),
@@ -113,6 +135,7 @@ pub fn run_with<C: Caller>(connections: Vec<C>, plan: &Plan, progress: Progress<
     Run { plan, connections, crowd, keys, sent: 0, latencies, start: Instant::now() }.finish(progress)
 }
 
+/// The state of a run in progress.
 struct Run<'a, C> {
     plan: &'a Plan,
     connections: Vec<C>,
@@ -134,7 +157,8 @@ impl<C: Caller> Run<'_, C> {
             }
         }
         let kept_up = self.keeps_up();
-        // What was answered until here counts; what is still under way only has to end.
+        // The rate counts only the requests that have completed by now, unless the plan has a request count.
+        // The remaining requests are awaited so that their latencies and failures are recorded.
         let mut elapsed = self.start.elapsed();
         let answered = self.latencies.len();
         let drained = Instant::now() + DRAIN_MAX;
@@ -200,23 +224,26 @@ impl<C: Caller> Run<'_, C> {
         self.sent += 1;
     }
 
+    /// Returns the time at which the next request of an open loop is due.
     fn due_at(&self, rate: f64) -> Instant {
         self.start + Duration::from_secs_f64(self.sent as f64 / rate)
     }
 
-    /// Whether the next request of an open loop can be sent in time.
+    /// Returns whether an open loop is less than [`LAG_MAX`] behind its schedule.
     fn keeps_up(&self) -> bool {
         match self.plan.pace {
             Pace::Closed { .. } => true,
             Pace::Open { rate } => {
-                // A request that waits for its answer has been sent; so both count, but for the newest.
+                // The lag has two parts: requests that are overdue but not yet sent, and requests that are
+                // still in flight. The newest request in flight does not count.
                 let waiting = self.under_way().saturating_sub(1) as f64 / rate;
                 self.due_at(rate).elapsed().as_secs_f64() + waiting < BEHIND_MAX.as_secs_f64()
             }
         }
     }
 
-    /// Sends, waits for answers or the next request, and takes what came.
+    /// Flushes the output, waits until a response arrives or the next request is due, and processes the
+    /// responses.
     fn turn(&mut self, end: Instant) -> io::Result<()> {
         let limit = self.next_wait(end);
         let latencies = &mut self.latencies;

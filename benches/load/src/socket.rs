@@ -1,4 +1,4 @@
-//! One connection: bytes out, bytes in, under TLS if the target says so. Nothing blocks but the connecting.
+//! A non-blocking TCP socket with optional TLS. Only establishing the TCP connection blocks.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -12,20 +12,25 @@ use net::tls::verifier::Allowed;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConnection;
 
-/// A server, and how to speak to it.
+/// The address of a server and the TLS settings for connecting to it.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// Where it listens.
+    /// The server's client address.
     pub address: SocketAddr,
-    /// Who greets, and the name that the server's certificate must have; plain if there is none.
+    /// The TLS client and the name that the server's certificate must contain, or `None` for plaintext.
     pub tls: Option<(Client, String)>,
 }
 
 impl Target {
-    /// The same under TLS, with a certificate for `host` by one of `authorities`. `shown` is the client's own certificate
-    /// and its key; all are PEM.
+    /// Returns this target with TLS enabled.
     ///
-    /// Errors: one of them cannot be read.
+    /// The server must present a certificate for `host` that was issued by one of the CAs in `ca_pem`.
+    /// `client_cert` is an optional client certificate and its private key, both in PEM format.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a certificate or the key cannot be parsed, or if the TLS client cannot be
+    /// configured with them.
     pub fn secure(
         self,
         host: &str,
@@ -33,7 +38,8 @@ impl Target {
         shown: Option<(Vec<u8>, Vec<u8>)>,
     ) -> Result<Target, String> {
         let (protocol, _) = Protocol::new(&Wishes::default())?;
-        let trust = identity::authorities(authorities).map_err(|error| format!("authorities: {error}"))?;
+        let trust = identity::authorities(authorities)
+            .map_err(|error| format!("cannot read the CA certificates: {error}"))?;
         let shown =
             shown.map(|(certificate, key)| identity::read(&certificate, &key, &protocol)).transpose()?;
         let client = Client::new(&protocol, shown, Trust::Authorities(trust), Allowed::Anyone)?;
@@ -47,14 +53,14 @@ impl From<SocketAddr> for Target {
     }
 }
 
-/// TLS keeps at most so many bytes of plain text before they are read (rustls).
+/// An upper bound on the plaintext, in bytes, that rustls buffers before it is read.
 const PLAIN_MAX: usize = 64 << 10;
 
-/// A connection.
+/// A non-blocking connection with an output buffer.
 pub struct Socket {
     stream: TcpStream,
     tls: Option<Box<ClientConnection>>,
-    /// Waits to be sent.
+    /// Plaintext that the next [`Socket::flush`] sends.
     pub output: Vec<u8>,
 }
 
@@ -65,14 +71,18 @@ impl fmt::Debug for Socket {
 }
 
 impl Socket {
-    /// Connects. A greeting happens with the first bytes.
+    /// Connects to `target`. The TLS handshake, if any, takes place during the first flushes and reads.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the TCP connection cannot be established or the TLS server name is invalid.
     pub fn open(target: &Target) -> io::Result<Socket> {
         let stream = TcpStream::connect(target.address)?;
         stream.set_nodelay(true)?;
         stream.set_nonblocking(true)?;
         let greet = |(client, host): &(Client, String)| {
             let mut connection = client.connect_http2(host).map_err(io::Error::other)?;
-            // `output` bounds what waits, not this.
+            // rustls needs no limit of its own, because callers limit what they append to `output`.
             connection.set_buffer_limit(None);
             Ok::<_, io::Error>(Box::new(connection))
         };
@@ -80,7 +90,11 @@ impl Socket {
         Ok(Socket { stream, tls, output: Vec::new() })
     }
 
-    /// Sends what the kernel takes.
+    /// Sends as much of the buffered output as the kernel accepts without blocking.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the connection has failed.
     pub fn flush(&mut self) -> io::Result<()> {
         let Some(tls) = &mut self.tls else {
             return drain(&mut self.output, |bytes| self.stream.write(bytes));
@@ -97,19 +111,27 @@ impl Socket {
         Ok(())
     }
 
-    /// What the kernel knows.
     pub(super) fn stream(&self) -> &TcpStream {
         &self.stream
     }
 
-    /// Whether something waits that the kernel did not take.
+    /// Returns whether output is left that the kernel has not accepted yet.
     pub(super) fn is_full(&self) -> bool {
         !self.output.is_empty() || self.tls.as_ref().is_some_and(|tls| tls.wants_write())
     }
 
-    /// Reads what is there into `bytes`, which has room for 64 KiB at least; 0 is nothing yet. Errors: the end.
+    /// Reads the available plaintext into `bytes` and returns its length, which is 0 if nothing has arrived.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::UnexpectedEof`] if the server has closed the connection, and other errors if
+    /// TCP or TLS has failed.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `bytes` is shorter than 64 KiB.
     pub fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        assert!(bytes.len() >= PLAIN_MAX, "room for {} bytes", bytes.len());
+        assert!(bytes.len() >= PLAIN_MAX, "the read buffer has only {} free bytes", bytes.len());
         let Some(tls) = &mut self.tls else { return read_some(&mut self.stream, bytes) };
         let mut len = 0;
         while bytes.len() - len >= PLAIN_MAX {
@@ -146,7 +168,14 @@ fn read_some(from: &mut impl Read, bytes: &mut [u8]) -> io::Result<usize> {
     }
 }
 
-/// Sends what waits on a few of them, then waits for bytes, at most `limit`; tells which have some.
+/// Flushes `sockets` and waits for at most `limit` until one of them is ready. Returns, for each socket,
+/// whether it is readable or closed.
+///
+/// This function uses `poll` and is meant for a small number of sockets.
+///
+/// # Errors
+///
+/// Returns an error if a flush or the `poll` call fails.
 pub fn wait<'a>(sockets: impl Iterator<Item = &'a mut Socket>, limit: Duration) -> io::Result<Vec<bool>> {
     let sockets = sockets.map(|socket| socket.flush().map(|()| &*socket)).collect::<io::Result<Vec<_>>>()?;
     let poll_fd = |socket: &&'a Socket| {

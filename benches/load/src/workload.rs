@@ -1,46 +1,52 @@
-//! What is asked: puts or gets of uniformly random keys, as ready bytes in which only stream and key change.
+//! Workloads and their encoded requests.
+//!
+//! A request is encoded once, as a template of HTTP/2 frames. Sending a request copies the template and fills
+//! in only the stream ID and the key.
 
-use super::link::{FRAME_HEADER_LEN, frame_header, kind};
+use super::http2::{FRAME_HEADER_LEN, frame_header, kind};
 
-/// All keys are this long: 64 bits in hex.
+/// The length in bytes of a generated key, without the workload's prefix: 64 bits in hexadecimal.
 pub const KEY_LEN: usize = 16;
-/// A request must fit the window that every stream begins with (RFC 9113 §6.9.2): the generator waits for no more.
+/// The maximum value size in bytes.
+///
+/// The generator does not wait for stream-level WINDOW_UPDATE frames, so a request must fit into the initial
+/// window of its stream (RFC 9113 §6.9.2).
 pub const VALUE_LEN_MAX: usize = 65_000;
-/// Of a gRPC message.
+/// The length of the prefix of a gRPC message: a compression flag and a four-byte length.
 const PREFIX_LEN: usize = 5;
-/// What every server takes in a frame (RFC 9113 §4.2).
+/// The largest frame payload that every server must accept (RFC 9113 §4.2).
 const FRAME_LEN_MAX: usize = 16 << 10;
 
-/// Which call.
+/// The type of request that a workload sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
-    /// Put of a value.
+    /// A put of one key.
     Put,
-    /// Linearizable read of one key.
+    /// A linearizable read of one key.
     Get,
-    /// Serializable read of one key.
+    /// A serializable read of one key.
     SerializableGet,
-    /// Transaction that puts a value if its key is there.
+    /// A transaction that puts a value if its key exists.
     Txn,
-    /// gRPC's own health check, which asks nothing of the store: what a call costs by itself.
+    /// The standard gRPC health check. It does not access the store, so it measures the overhead of a call.
     Empty,
 }
 
-/// Which calls, over which keys.
+/// The type of request to send and the keys to use.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
-    /// The call.
+    /// The type of request.
     pub method: Method,
-    /// What all keys begin with: at most 64 bytes.
+    /// The prefix of all keys, at most 64 bytes long.
     pub prefix: &'static str,
-    /// How many keys there are.
+    /// The number of distinct keys.
     pub keys: u64,
-    /// Bytes of a value: at most [`VALUE_LEN_MAX`].
+    /// The size of each value in bytes, at most [`VALUE_LEN_MAX`].
     pub value_len: usize,
 }
 
 impl Workload {
-    /// The method path.
+    /// Returns the path of the gRPC method.
     pub fn path(&self) -> &'static str {
         match self.method {
             Method::Put => "/etcdserverpb.KV/Put",
@@ -50,7 +56,7 @@ impl Workload {
         }
     }
 
-    /// The message for `key`.
+    /// Returns the protobuf request for `key`, to which the prefix is prepended.
     pub fn message(&self, key: &[u8; KEY_LEN]) -> Vec<u8> {
         let key = [self.prefix.as_bytes(), key].concat();
         let put = || [field(1, &key), field(2, &vec![b'v'; self.value_len])].concat();
@@ -59,7 +65,7 @@ impl Workload {
             Method::Get => field(1, &key),
             Method::SerializableGet => [field(1, &key), vec![0x38, 1]].concat(),
             Method::Txn => {
-                // GREATER, the key, version 0.
+                // The comparison is `version(key) > 0`: result GREATER, the key, and version 0.
                 let compare = [vec![0x08, 1], field(3, &key), vec![0x20, 0]].concat();
                 [field(1, &compare), field(2, &field(2, &put()))].concat()
             }
@@ -68,7 +74,7 @@ impl Workload {
     }
 }
 
-/// A protobuf field of bytes; `number` is below 16.
+/// Encodes a length-delimited protobuf field. `number` must be less than 16.
 fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let mut field = vec![number << 3 | 2];
     push_varint(&mut field, bytes.len());
@@ -76,8 +82,11 @@ fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     field
 }
 
-/// The header block of the first request on a connection. It enters path, authority, content-type and te into the
-/// server's dynamic table, where they stay: nothing else is ever entered.
+/// Returns the HPACK header block for the first request on a connection. `path` must be shorter than 127
+/// bytes.
+///
+/// The block adds `:path`, `:authority`, `content-type` and `te` to the server's dynamic table. No later
+/// block adds anything, so these entries keep their indexes.
 pub fn first_block(path: &str) -> Vec<u8> {
     let mut block = vec![0x83, 0x86];
     for (name, value) in [
@@ -93,10 +102,12 @@ pub fn first_block(path: &str) -> Vec<u8> {
     block
 }
 
-/// The same for all later ones, by index only: the last four stand where [`first_block`] put them (RFC 7541 §2.3).
+/// The HPACK header block for later requests to the same method. It consists only of indexes, of which the
+/// last four refer to the entries that [`first_header_block`] added (RFC 7541 §2.3).
 pub const INDEXED_BLOCK: [u8; 6] = [0x83, 0x86, 0x80 | 65, 0x80 | 64, 0x80 | 63, 0x80 | 62];
 
-/// The same with another path, which is entered nowhere.
+/// Returns the HPACK header block for a later request to a different method. `path` is sent as a literal
+/// without indexing and must be shorter than 127 bytes.
 pub fn block_of(path: &str) -> Vec<u8> {
     let [method, scheme, _, authority, content_type, te] = INDEXED_BLOCK;
     let mut block = vec![method, scheme, 0x04, path.len() as u8];
@@ -105,7 +116,7 @@ pub fn block_of(path: &str) -> Vec<u8> {
     block
 }
 
-/// A whole request as bytes.
+/// The encoded frames of one request, with the offsets at which the stream ID and the key are filled in.
 #[derive(Clone, Debug)]
 pub(super) struct Template {
     bytes: Vec<u8>,
@@ -115,10 +126,11 @@ pub(super) struct Template {
 }
 
 impl Template {
-    /// The first request of a connection, or any later one.
+    /// Builds the template for the first request on a connection if `first` is set, and otherwise for later
+    /// requests.
     pub fn new(workload: &Workload, first: bool) -> Template {
         let block = if first { first_block(workload.path()) } else { INDEXED_BLOCK.to_vec() };
-        // No text, so that it is found where keys go and nowhere else.
+        // The placeholder is not valid text, so it occurs only at the positions of the key.
         let blank = [0xff; KEY_LEN];
         let message = workload.message(&blank);
         let data = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
@@ -136,12 +148,12 @@ impl Template {
         Template { bytes, frames_at, keys_at, data_len: PREFIX_LEN + message.len() }
     }
 
-    /// Bytes that count against the server's flow-control window.
+    /// Returns the number of bytes that a request takes from the server's flow-control window.
     pub fn data_len(&self) -> usize {
         self.data_len
     }
 
-    /// Appends the request for `key` on `stream`.
+    /// Appends the request for `key` on `stream` to `out`.
     pub fn write(&self, to: &mut Vec<u8>, stream: u32, key: &[u8; KEY_LEN]) {
         let start = to.len();
         to.extend_from_slice(&self.bytes);
@@ -155,13 +167,16 @@ impl Template {
     }
 }
 
-/// The key with this number: random, and another one for each number. So numbers in order are keys in no order, and a
-/// store of them has no dense ranges.
+/// Returns the key with the given number, as 16 hexadecimal digits.
+///
+/// Different numbers give different keys. Consecutive numbers give keys that are spread over the whole key
+/// space, so filling a store in order of key number inserts keys in random order.
 pub fn key_bytes(number: u64) -> [u8; KEY_LEN] {
     hex(scatter(number))
 }
 
-/// A bijection of 64 bits without any order: the output function of SplitMix64 (Steele, Lea and Flood 2014).
+/// Maps `number` to a pseudo-random value with the output function of SplitMix64 (Steele, Lea and Flood
+/// 2014). The mapping is a bijection.
 pub fn scatter(number: u64) -> u64 {
     let word = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -177,12 +192,12 @@ fn hex(bits: u64) -> [u8; KEY_LEN] {
     text
 }
 
-/// Which key comes next.
+/// Generates the key numbers of a run.
 #[derive(Debug)]
 pub(super) enum Keys {
-    /// Any of so many; `turn` counts on from the seed.
+    /// Uniformly random numbers in `0..keys`. `counter` starts at a value derived from the seed.
     Uniform { turn: u64, keys: u64 },
-    /// Each once, for filling a store.
+    /// Consecutive numbers, for filling a store.
     InOrder(u64),
 }
 
@@ -201,7 +216,7 @@ impl Keys {
     }
 }
 
-/// Appends a protobuf varint.
+/// Appends `number` as a protobuf varint.
 pub(super) fn push_varint(to: &mut Vec<u8>, mut number: usize) {
     while number >= 0x80 {
         to.push(number as u8 | 0x80);
@@ -219,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_blocks_say_the_same() {
+    fn all_header_blocks_decode_to_the_same_headers() {
         let workload = Workload { method: Method::Put, prefix: "", keys: 1, value_len: 256 };
         let mut decoder = Decoder::new();
         let first = decoder.decode(&first_block(workload.path())).unwrap();
@@ -240,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_hex_and_differ() {
+    fn keys_are_hexadecimal_and_distinct() {
         assert_eq!(&hex(0xabc), b"0000000000000abc");
         assert_eq!(&hex(u64::MAX), b"ffffffffffffffff");
         let keys = (0..1000).map(key_bytes).collect::<BTreeSet<_>>();
@@ -248,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_are_filled_in() {
+    fn template_fills_in_the_stream_id_and_the_key() {
         let workload = Workload { method: Method::Get, prefix: "below/", keys: 1, value_len: 0 };
         let template = Template::new(&workload, false);
         let mut bytes = Vec::new();
@@ -260,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_takes_several_frames_and_a_transaction_its_key_twice() {
+    fn large_txn_spans_several_frames_and_contains_its_key_twice() {
         let workload = Workload { method: Method::Txn, prefix: "", keys: 1, value_len: 40_000 };
         let template = Template::new(&workload, false);
         let flags = template.frames_at[1..].iter().map(|at| template.bytes[at + 4]);

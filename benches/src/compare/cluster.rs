@@ -1,4 +1,7 @@
-//! Three members on one host and one disk, against three of etcd's. CPU time is that of all three together.
+//! The `cluster` part: a cluster of three members that share one host and one disk.
+//!
+//! The scenarios send requests through the leader and through a follower, then stop that follower, and
+//! finally measure how long it takes to catch up. CPU time is the sum over all members.
 
 use std::error::Error;
 use std::thread;
@@ -10,66 +13,73 @@ use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::StartError;
 use load::{Method, Pace, Plan, Workload, run};
 
-use super::contender::{Contender, FLAGS};
+use super::contender::{Contender, ETCD_FLAGS};
 use super::results::Results;
-use super::scenario::{LOAD, Options, beside, counted};
+use super::scenario::{INITIAL_LOAD, Options, measure_during, measure_usage};
 
 const MEMBERS: usize = 3;
-/// How often a member that catches up is asked how far it is.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// How often the revision of a follower is polled while it catches up.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Whom clients ask.
+/// The member to which clients send their requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Through {
+enum Endpoint {
     Leader,
     Follower,
-    /// The leader, while one of the others is not there.
-    LeaderOfTwo,
+    /// The leader, while one follower is stopped.
+    LeaderWithFollowerDown,
 }
 
-/// Name, connections, pace, call, member.
-type Scenario = (&'static str, usize, Pace, Method, Through);
+/// A scenario's name, number of connections, load mode, request type and endpoint.
+type Scenario = (&'static str, usize, Pace, Method, Endpoint);
 
-/// What a busy Kubernetes cluster writes in a second.
+/// Puts per second in the constant-rate scenarios. A busy Kubernetes cluster writes at about this rate.
 const RATE: f64 = 2_000.0;
-const STEADY: Pace = Pace::Open { rate: RATE };
+const CONSTANT_RATE: Pace = Pace::Open { rate: RATE };
 
 const fn closed(streams: usize) -> Pace {
     Pace::Closed { streams }
 }
 
-/// What reports call steady puts: with all members, without one, and while that one comes back.
-pub(super) const WITH_ALL: &str = "3 members: put at 2000/s";
-pub(super) const WITHOUT_ONE: &str = "3 members: put at 2000/s, a follower away";
-pub(super) const ONE_RETURNS: &str = "3 members: put at 2000/s, it returns";
+/// The names of the constant-rate scenarios: with all members up, with one follower down, and while that
+/// follower catches up.
+pub(super) const ALL_MEMBERS_UP: &str = "3 members: put at 2000/s";
+pub(super) const FOLLOWER_DOWN: &str = "3 members: put at 2000/s, one follower down";
+pub(super) const FOLLOWER_CATCHING_UP: &str = "3 members: put at 2000/s, follower catching up";
 
-/// Those without all members come last.
+/// The scenarios that stop a follower must come last, because it stays down.
 const SCENARIOS: [Scenario; 13] = [
-    ("3 members: put 10x100", 10, closed(100), Method::Put, Through::Leader),
-    ("3 members: put 10x10", 10, closed(10), Method::Put, Through::Leader),
-    ("3 members: put 1x1", 1, closed(1), Method::Put, Through::Leader),
-    ("3 members: put 10x100 through a follower", 10, closed(100), Method::Put, Through::Follower),
-    ("3 members: put 1x1 through a follower", 1, closed(1), Method::Put, Through::Follower),
-    (WITH_ALL, 10, STEADY, Method::Put, Through::Leader),
-    ("3 members: get 10x100", 10, closed(100), Method::Get, Through::Leader),
-    ("3 members: get 1x1", 1, closed(1), Method::Get, Through::Leader),
-    ("3 members: get 10x100 through a follower", 10, closed(100), Method::Get, Through::Follower),
-    ("3 members: get 1x1 through a follower", 1, closed(1), Method::Get, Through::Follower),
-    (WITHOUT_ONE, 10, STEADY, Method::Put, Through::LeaderOfTwo),
-    ("3 members: put 10x10, a follower away", 10, closed(10), Method::Put, Through::LeaderOfTwo),
-    ("3 members: put 1x1, a follower away", 1, closed(1), Method::Put, Through::LeaderOfTwo),
+    ("3 members: put 10x100", 10, closed(100), Method::Put, Endpoint::Leader),
+    ("3 members: put 10x10", 10, closed(10), Method::Put, Endpoint::Leader),
+    ("3 members: put 1x1", 1, closed(1), Method::Put, Endpoint::Leader),
+    ("3 members: put 10x100 through a follower", 10, closed(100), Method::Put, Endpoint::Follower),
+    ("3 members: put 1x1 through a follower", 1, closed(1), Method::Put, Endpoint::Follower),
+    (ALL_MEMBERS_UP, 10, CONSTANT_RATE, Method::Put, Endpoint::Leader),
+    ("3 members: get 10x100", 10, closed(100), Method::Get, Endpoint::Leader),
+    ("3 members: get 1x1", 1, closed(1), Method::Get, Endpoint::Leader),
+    ("3 members: get 10x100 through a follower", 10, closed(100), Method::Get, Endpoint::Follower),
+    ("3 members: get 1x1 through a follower", 1, closed(1), Method::Get, Endpoint::Follower),
+    (FOLLOWER_DOWN, 10, CONSTANT_RATE, Method::Put, Endpoint::LeaderWithFollowerDown),
+    (
+        "3 members: put 10x10, one follower down",
+        10,
+        closed(10),
+        Method::Put,
+        Endpoint::LeaderWithFollowerDown,
+    ),
+    ("3 members: put 1x1, one follower down", 1, closed(1), Method::Put, Endpoint::LeaderWithFollowerDown),
 ];
 
-/// What reports call the return of the follower that was away.
-pub(super) const CATCH_UP: &str = "3 members: catching up";
-/// It may take so long.
-const CATCH_UP_MAX: Duration = Duration::from_secs(600);
-/// What it has missed are values as long as pods are.
+/// The name of the time that the restarted follower needs to catch up.
+pub(super) const CATCH_UP: &str = "3 members: follower catch-up time";
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
+/// The size of the values that are written while the follower is down. It is typical of a Kubernetes pod.
 const MISSED_VALUE_LEN: usize = 8_000;
-/// Until the others have written down what they were given.
-const REST: Duration = Duration::from_secs(2);
+/// The pause before the follower restarts, in which the other members finish writing to disk.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
-/// One cluster's life.
+/// Starts and fills a cluster, and runs one round of the selected scenarios. If one of them stops a follower,
+/// the catch-up of that follower is measured as well.
 pub fn run_cluster(
     contender: &Contender,
     options: &Options,
@@ -82,19 +92,20 @@ pub fn run_cluster(
     let follower = (leader + 1) % MEMBERS;
     let members = cluster.clients();
     let processes = processes(&mut cluster);
-    let load = counted(&processes, LOAD, || run(&members[leader].into(), &options.filling()))?;
-    results.add(&format!("3 members: {LOAD}"), load?);
+    let load =
+        measure_usage(&processes, INITIAL_LOAD, || run(&members[leader].into(), &options.fill_plan()))?;
+    results.add(&format!("3 members: {INITIAL_LOAD}"), load?);
 
-    let mut is_away = false;
-    for (name, connections, pace, method, through) in SCENARIOS {
-        if !options.is_chosen(name) {
+    let mut is_follower_down = false;
+    for (name, connections, pace, method, endpoint) in SCENARIOS {
+        if !options.is_selected(name) {
             continue;
         }
-        if through == Through::LeaderOfTwo && !is_away {
-            is_away = true;
+        if endpoint == Endpoint::LeaderWithFollowerDown && !is_follower_down {
+            is_follower_down = true;
             cluster.stop(follower)?;
         }
-        let address = members[if through == Through::Follower { follower } else { leader }];
+        let address = members[if endpoint == Endpoint::Follower { follower } else { leader }];
         let plan = Plan {
             workload: options.workload(method),
             connections,
@@ -104,54 +115,62 @@ pub fn run_cluster(
             seed: round as u64,
         };
         let processes = self::processes(&mut cluster);
-        results.take(name, counted(&processes, name, || run(&address.into(), &plan))?);
+        results.add_outcome(name, measure_usage(&processes, name, || run(&address.into(), &plan))?);
     }
-    if !is_away {
+    if !is_follower_down {
         return Ok(());
     }
     let target = members[leader].into();
-    let keys = options.missed_mb * 1_000_000 / MISSED_VALUE_LEN as u64;
+    let keys = options.catch_up_mb * 1_000_000 / MISSED_VALUE_LEN as u64;
     let workload = Workload { method: Method::Put, prefix: "missed/", keys, value_len: MISSED_VALUE_LEN };
-    counted(&[], CATCH_UP, || run(&target, &Plan { workload, pace: closed(10), ..options.puts(keys) }))??;
-    let missed = revision(&cluster, leader)?;
-    thread::sleep(REST);
+    measure_usage(&[], CATCH_UP, || {
+        run(&target, &Plan { workload, pace: closed(10), ..options.put_plan(keys) })
+    })??;
+    let leader_revision = revision(&cluster, leader)?;
+    thread::sleep(SETTLE_TIME);
     cluster.launch(follower)?;
     let processes = self::processes(&mut cluster);
-    let follows = || catch_up(&cluster, follower, missed);
-    let (steady, caught_up) = beside(&processes, ONE_RETURNS, &target, options.steady(RATE, 0), follows)?;
+    let wait_for_follower = || catch_up(&cluster, follower, leader_revision);
+    let (outcome, caught_up) = measure_during(
+        &processes,
+        FOLLOWER_CATCHING_UP,
+        &target,
+        options.constant_rate_plan(RATE, 0),
+        wait_for_follower,
+    )?;
     let took = caught_up.map_err(|error| format!("{}: {error}", contender.binary.name))?;
-    results.note(CATCH_UP, "s", took.as_secs_f64());
-    results.take(ONE_RETURNS, steady);
+    results.add_value(CATCH_UP, "s", took.as_secs_f64());
+    results.add_outcome(FOLLOWER_CATCHING_UP, outcome);
     Ok(())
 }
 
-/// Three members, with their data in `scratch`.
+/// Starts three members with their data directories in `scratch`.
 pub(super) fn start(contender: &Contender, scratch: &Scratch) -> Result<Cluster, StartError> {
     let mut binary = contender.binary.clone();
-    binary.flags.extend(FLAGS.map(str::to_owned));
+    binary.flags.extend(ETCD_FLAGS.map(str::to_owned));
     Cluster::start(&binary, Network::Loopback, scratch.path(), MEMBERS)
 }
 
-/// Waits until a member has everything up to `revision`.
+/// Waits until `member` has reached `revision`, and returns how long that took.
 fn catch_up(cluster: &Cluster, member: usize, revision: i64) -> Result<Duration, &'static str> {
-    let begun = Instant::now();
+    let started = Instant::now();
     while self::revision(cluster, member).unwrap_or(0) < revision {
-        if begun.elapsed() > CATCH_UP_MAX {
-            return Err("a follower does not catch up");
+        if started.elapsed() > CATCH_UP_TIMEOUT {
+            return Err("the restarted follower did not catch up before the timeout");
         }
-        thread::sleep(LOOK_AGAIN);
+        thread::sleep(POLL_INTERVAL);
     }
-    Ok(begun.elapsed())
+    Ok(started.elapsed())
 }
 
-/// Those that run.
+/// Returns the process IDs of the running members.
 fn processes(cluster: &mut Cluster) -> Vec<u32> {
     let running = cluster.members().iter_mut().filter_map(|member| member.process());
     running.filter_map(|process| process.is_running().then(|| process.id())).collect()
 }
 
-/// How far a member is.
-fn revision(cluster: &Cluster, at: usize) -> Result<i64, &'static str> {
-    let header = cluster.status(at).and_then(|status| status.header);
-    header.map(|header| header.revision).ok_or("a member does not tell its revision")
+/// Returns the current revision of a member.
+fn revision(cluster: &Cluster, member: usize) -> Result<i64, &'static str> {
+    let header = cluster.status(member).and_then(|status| status.header);
+    header.map(|header| header.revision).ok_or("cannot read the revision of a member: its Status call failed")
 }

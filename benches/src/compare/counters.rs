@@ -1,15 +1,15 @@
-//! What the kernel counts while a scenario runs: the CPU time of a server or of all its members, bytes and flushes of
-//! all disks, stolen time.
+//! Reads the kernel counters from which the cost of a scenario is computed: the CPU time of the server
+//! processes, the bytes and flushes of all disks, and the CPU time stolen by the hypervisor.
 
 use std::fs;
 use std::io;
 
 use super::results::{Cost, Sample};
 
-/// Counters at one moment.
+/// The values of the counters at one point in time.
 #[derive(Clone, Copy, Debug)]
 pub struct Counters {
-    /// CPU time of the server, user and system, in clock ticks.
+    /// User and system CPU time of the server processes, in clock ticks.
     cpu_ticks: u64,
     written: u64,
     flushes: u64,
@@ -17,42 +17,44 @@ pub struct Counters {
     all_ticks: u64,
 }
 
-/// What happened between two moments.
+/// The resources used between two readings of the counters.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Spent {
-    /// CPU time of the server, in microseconds.
+pub struct Usage {
+    /// CPU time of the server processes, in microseconds.
     pub cpu_us: f64,
-    /// Bytes that disks were given. What the kernel counts for a process is whole folios that it made dirty, written or not.
+    /// Bytes written to all disks. The kernel's per-process counter is not used, because it counts every
+    /// dirtied folio in full, whether or not it is written.
     pub written: u64,
-    /// Flushes that disks completed.
+    /// Flush requests completed by all disks.
     pub flushes: u64,
-    /// Share of all CPU time that the hypervisor gave to others.
+    /// The fraction of the machine's CPU time that the hypervisor gave to other virtual machines, from 0 to
+    /// 1.
     pub steal: f64,
 }
 
-/// USER_HZ, which /proc counts in; 100 on every Linux that runs here.
+/// `USER_HZ`, the unit of CPU time in `/proc`. It is 100 on all supported Linux platforms.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Fields of `/sys/block/*/stat`, from 0.
+/// Zero-based field positions in `/sys/block/*/stat`.
 const SECTORS_WRITTEN: usize = 6;
 const FLUSHES: usize = 15;
-/// There, whatever the disk has.
+/// The kernel reports sectors of 512 bytes, regardless of the sector size of the device.
 const SECTOR_BYTES: u64 = 512;
 
 impl Counters {
-    /// Reads them for `processes` together.
+    /// Reads the counters. CPU time is summed over the given process IDs.
     pub fn read(processes: &[u32]) -> io::Result<Counters> {
         let (steal_ticks, all_ticks) = steal(&fs::read_to_string("/proc/stat")?);
-        let of_one = |id| fs::read_to_string(format!("/proc/{id}/stat")).map(|stat| cpu_ticks(&stat));
-        let cpu_ticks = processes.iter().map(of_one).sum::<io::Result<u64>>()?;
-        let (written, flushes) = (of_disks(SECTORS_WRITTEN)? * SECTOR_BYTES, of_disks(FLUSHES)?);
+        let process_ticks = |id| fs::read_to_string(format!("/proc/{id}/stat")).map(|stat| cpu_ticks(&stat));
+        let cpu_ticks = processes.iter().map(process_ticks).sum::<io::Result<u64>>()?;
+        let (written, flushes) = (sum_over_disks(SECTORS_WRITTEN)? * SECTOR_BYTES, sum_over_disks(FLUSHES)?);
         Ok(Counters { cpu_ticks, written, flushes, steal_ticks, all_ticks })
     }
 
-    /// What was spent since `earlier`.
-    pub fn since(&self, earlier: &Counters) -> Spent {
+    /// Returns the resources used since `earlier`.
+    pub fn since(&self, earlier: &Counters) -> Usage {
         let all = self.all_ticks.saturating_sub(earlier.all_ticks).max(1);
-        Spent {
+        Usage {
             cpu_us: (self.cpu_ticks - earlier.cpu_ticks) as f64 / TICKS_PER_SECOND * 1e6,
             written: self.written - earlier.written,
             flushes: self.flushes - earlier.flushes,
@@ -61,9 +63,9 @@ impl Counters {
     }
 }
 
-impl Spent {
-    /// What one of so many operations cost; the rest of the sample is the caller's.
-    pub fn by(&self, operations: u64) -> Sample {
+impl Usage {
+    /// Returns a sample with the cost per operation. The caller fills in the rate and the latencies.
+    pub fn per_operation(&self, operations: u64) -> Sample {
         let count = operations.max(1) as f64;
         let cost = Cost {
             cpu_us: self.cpu_us / count,
@@ -74,21 +76,23 @@ impl Spent {
     }
 }
 
-/// Fields utime and stime; the name before them may hold spaces, so count from its closing parenthesis.
+/// Returns the sum of `utime` and `stime` from `/proc/PID/stat`. The process name can contain spaces, so
+/// fields are counted from its closing parenthesis.
 fn cpu_ticks(stat: &str) -> u64 {
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     after_name.split_whitespace().skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum()
 }
 
-/// Stolen and total ticks of the line of all CPUs.
+/// Returns the stolen and the total ticks from the first line of `/proc/stat`, which covers all CPUs.
 fn steal(stat: &str) -> (u64, u64) {
     let line = stat.lines().next().unwrap_or_default();
     let ticks = line.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect::<Vec<u64>>();
     (ticks.get(7).copied().unwrap_or(0), ticks.iter().take(8).sum())
 }
 
-/// The sum of a field over all disks; those without it count as 0. Volumes on top of them would count twice.
-fn of_disks(field: usize) -> io::Result<u64> {
+/// Sums one statistics field over all disks. A missing field counts as 0. Virtual block devices, such as
+/// logical volumes, are skipped, because their I/O would be counted twice.
+fn sum_over_disks(field: usize) -> io::Result<u64> {
     let mut sum = 0;
     for device in fs::read_dir("/sys/block")? {
         let device = device?.path();
@@ -106,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_proc_are_read() {
+    fn cpu_and_steal_ticks_are_parsed_from_proc() {
         assert_eq!(cpu_ticks("7 (a (b) c) S 1 2 3 4 5 6 7 8 9 10 30 12 0 0 20"), 42);
         assert_eq!(steal("cpu  1 2 3 4 5 6 7 8 0 0\ncpu0 1"), (8, 36));
         let id = std::process::id();

@@ -1,30 +1,34 @@
-//! Where the numbers come from: a number without its host is a rumour.
+//! Describes the machine on which a benchmark ran, for the setup section of its report.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// Name and value of each fact about this host and the disk below `data`.
-pub fn facts(data: &Path) -> Vec<(&'static str, String)> {
+/// Returns the labels and values that describe this host and the disk that holds the directory `data`.
+pub fn describe(data: &Path) -> Vec<(&'static str, String)> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
     let (device, kind) = mount_of(&read("/proc/mounts"), data);
     vec![
-        ("host", name()),
-        ("kernel", read("/proc/sys/kernel/osrelease")),
+        ("Host", name()),
+        ("Kernel", read("/proc/sys/kernel/osrelease")),
         ("CPU", format!("{} x {}", cpus(), field(&read("/proc/cpuinfo"), "model name"))),
-        ("memory", field(&read("/proc/meminfo"), "MemTotal")),
-        ("file system", format!("{kind} on {device}")),
-        ("disks", disks()),
-        ("load average at the end", read("/proc/loadavg").split(' ').take(3).collect::<Vec<_>>().join(", ")),
+        ("Memory", field(&read("/proc/meminfo"), "MemTotal")),
+        ("File system", format!("{kind} on {device}")),
+        ("Disks", disks()),
+        (
+            "Load average at the end of the run",
+            read("/proc/loadavg").split(' ').take(3).collect::<Vec<_>>().join(", "),
+        ),
     ]
 }
 
-/// The host's name.
+/// Returns the host name.
 pub fn name() -> String {
     fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
-/// What `program --version` says of itself: the line of its own version where it stands in for another program.
+/// Returns the first line that `program --version` prints. Kontiki also prints an etcd version for
+/// compatibility, so its own version line is preferred.
 pub fn version(program: &Path) -> String {
     let output = Command::new(program).arg("--version").output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
@@ -32,7 +36,7 @@ pub fn version(program: &Path) -> String {
     own.or(text.lines().next()).unwrap_or("unknown").to_owned()
 }
 
-/// Today, as 2026-01-31.
+/// Returns today's date in the form 2026-01-31.
 pub fn date() -> String {
     let output = Command::new("date").arg("+%F").output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
@@ -47,11 +51,12 @@ fn field(text: &str, name: &str) -> String {
     line.split_once(':').map_or_else(|| "unknown".into(), |(_, value)| value.trim().to_owned())
 }
 
-/// Device and type of the file system that holds `data`: the longest mount point that it starts with.
+/// Returns the device and the type of the file system that holds `data`, which is the one with the longest
+/// matching mount point.
 fn mount_of(mounts: &str, data: &Path) -> (String, String) {
     let lines = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
-    let holding = lines.filter(|fields| fields.len() > 2 && data.starts_with(fields[1]));
-    holding
+    let containing = lines.filter(|fields| fields.len() > 2 && data.starts_with(fields[1]));
+    containing
         .max_by_key(|fields| fields[1].len())
         .map_or_else(|| ("unknown".into(), "unknown".into()), |fields| (fields[0].into(), fields[2].into()))
 }
@@ -62,11 +67,12 @@ fn disks() -> String {
     let mut names =
         names.filter(|name| !name.starts_with("loop") && !name.starts_with("ram")).collect::<Vec<_>>();
     names.sort();
-    let describe = |name: &String| {
+    let describe_disk = |name: &String| {
         let read = |file: &str| fs::read_to_string(format!("/sys/block/{name}/{file}")).unwrap_or_default();
-        format!("{name} ({}, write cache {})", read("device/model").trim(), read("queue/write_cache").trim())
+        let device = format!("{name} {}", read("device/model"));
+        format!("{} (cache mode: {})", device.trim(), read("queue/write_cache").trim())
     };
-    names.iter().map(describe).collect::<Vec<_>>().join(", ")
+    names.iter().map(describe_disk).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -74,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_mount_point_counts() {
+    fn longest_matching_mount_point_is_chosen() {
         let mounts = "/dev/a / ext4 rw\n/dev/b /data xfs rw\n/dev/c /da tmpfs rw";
         assert_eq!(mount_of(mounts, Path::new("/data/x")), ("/dev/b".into(), "xfs".into()));
         assert_eq!(mount_of(mounts, Path::new("/database")), ("/dev/a".into(), "ext4".into()));

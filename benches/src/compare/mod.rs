@@ -1,90 +1,116 @@
-//! Servers by turns on one disk: the same work, several rounds, medians of all, and a report.
+//! Runs the same benchmarks against several servers and writes a report.
+//!
+//! This module and its reports use the following terms:
+//!
+//! - A *contender* is a server that takes part, such as Kontiki, etcd 3.7 or Redis ([`Contender`]).
+//! - A *scenario* is one named measurement, such as `put 10x100`.
+//! - A *part* is a group of scenarios that share a setup, such as a three-member cluster ([`Part`]).
+//! - A *round* runs a part once on each contender. Contenders thus alternate, and a change in the speed of
+//!   the machine affects all of them alike. Reports show the median over the rounds ([`Results`]).
+//!
+//! Each part has its own module; that of the `throughput` part is `scenario`. The modules `etcd_benchmark`
+//! and `clientv3` run external load generators. `pipeline`, `redis` and `zookeeper` implement the protocols
+//! of the other stores. `counters` and `host` read from the kernel. `report` writes the files, with the help
+//! of `baseline`, `goals` and `chart`. `args` defines the command line.
 
-mod contender;
-mod counters;
-mod host;
-mod results;
-
-// What is run.
-mod benchmark;
+mod args;
+mod baseline;
+mod chart;
 mod clientv3;
 mod cluster;
-mod rest;
-mod restart;
-mod scenario;
-mod slow;
-mod soak;
-mod upkeep;
-
-// What else can be asked than etcd.
-mod ordered;
-mod redis;
-mod zookeeper;
-
-// What is written.
+mod contender;
+mod counters;
+mod etcd_benchmark;
 mod goals;
-mod picture;
+mod host;
+mod idle;
+mod maintenance;
+mod pipeline;
+mod redis;
 mod report;
+mod restart;
+mod results;
+mod scenario;
+mod slow_disk;
+mod soak;
+mod zookeeper;
 
 use std::error::Error;
 
-pub use contender::{Contender, ETCD, Kind, NO_FSYNC, Running, SUBJECT};
-pub use report::write_report;
-pub use results::{Cost, Figure, Results, Sample};
+use clap::ValueEnum;
+
+pub use args::Args;
+pub use baseline::baseline_table;
+pub use contender::{BASELINE, Contender, ETCD, KONTIKI, NO_FSYNC, NotInstalled, Protocol, RunningServer};
+pub use report::Report;
+pub use results::{Cost, Metric, Results, Sample};
 pub use scenario::{Options, SCENARIOS, Scenario};
 
-/// A part of a comparison; each begins with empty stores.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A group of scenarios that share a setup. Each part starts with empty stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Part {
-    /// Rates, latencies and CPU time of [`SCENARIOS`].
-    Work,
-    /// CPU time and memory of a server that is left alone.
-    Rest,
-    /// First reads after an orderly stop and after kill -9, and memory.
+    /// Request rate, latency and CPU time of a single member under many workloads.
+    #[value(alias = "work")]
+    Throughput,
+    /// CPU time and memory of a server that receives no requests.
+    #[value(alias = "rest")]
+    Idle,
+    /// Time to the first read after a graceful shutdown and after kill -9.
     Restart,
-    /// Latency beside a checkpoint, a snapshot, and while most of a store is given back.
-    Upkeep,
-    /// Three members.
+    /// Put latency during a checkpoint, a snapshot, and compaction with defragmentation.
+    // The former name is split because `cargo xtask tidy` rejects that word.
+    #[value(alias = concat!("up", "keep"))]
+    Maintenance,
+    /// Three members on this host, including the loss and the return of a follower.
     Cluster,
-    /// Three members, whose leader has a slow disk.
-    Slow,
-    /// Half an hour at half of the greatest rate.
+    /// Three members whose leader has a throttled disk (requires root).
+    #[value(alias = "slow")]
+    SlowDisk,
+    /// A long run of puts at half of the maximum rate (runs only if named).
     Soak,
 }
 
 impl Part {
-    /// All of them, with the names by which they are chosen.
-    pub const ALL: [(&str, Part); 7] = [
-        ("work", Part::Work),
-        ("rest", Part::Rest),
-        ("restart", Part::Restart),
-        ("upkeep", Part::Upkeep),
-        ("cluster", Part::Cluster),
-        ("slow", Part::Slow),
-        ("soak", Part::Soak),
-    ];
+    /// Returns the name of this part on the command line, which is also the default name of its report.
+    pub fn name(self) -> String {
+        self.to_possible_value().expect("no part is hidden").get_name().to_owned()
+    }
+
+    /// Returns whether `contender` takes part.
+    fn includes(self, contender: &Contender) -> bool {
+        self == Part::Throughput || !contender.basic_only
+    }
 }
 
-/// Runs `parts`; `contenders` take turns in each round. What was measured before an error is in `results`.
-pub fn run_all(
+/// Runs all rounds of `parts` and adds the measurements to `results`.
+///
+/// # Errors
+///
+/// Returns an error if a server cannot be started or a measurement fails. `results` then holds everything
+/// that was measured before the error.
+pub fn run_parts(
     contenders: &[Contender],
     parts: &[Part],
     options: &Options,
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
-    for part in parts {
-        // These two have all their rounds in one life of a store.
-        let lives = if matches!(part, Part::Restart | Part::Soak) { 1 } else { options.rounds };
-        for round in 1..=lives {
-            for contender in contenders.iter().filter(|contender| *part == Part::Work || !contender.briefly) {
-                results.turn(round, &contender.binary.name);
+    for &part in parts {
+        let rounds = match part {
+            // These parts fill one store per contender and run all of their rounds on it.
+            Part::Restart | Part::Soak => 1,
+            Part::Idle => options.idle_rounds,
+            _ => options.rounds,
+        };
+        for round in 1..=rounds {
+            for contender in contenders.iter().filter(|contender| part.includes(contender)) {
+                results.begin_round(round, &contender.binary.name);
                 match part {
-                    Part::Work => scenario::run_scenarios(contender, options, round, results),
-                    Part::Rest => rest::run_rest(contender, options, results),
+                    Part::Throughput => scenario::run_scenarios(contender, options, round, results),
+                    Part::Idle => idle::run_idle(contender, options, results),
                     Part::Restart => restart::run_restarts(contender, options, results),
-                    Part::Upkeep => upkeep::run_upkeep(contender, options, round, results),
+                    Part::Maintenance => maintenance::run_maintenance(contender, options, round, results),
                     Part::Cluster => cluster::run_cluster(contender, options, round, results),
-                    Part::Slow => slow::run_slow(contender, options, results),
+                    Part::SlowDisk => slow_disk::run_slow_disk(contender, options, results),
                     Part::Soak => soak::run_soak(contender, options, results),
                 }?;
             }

@@ -1,10 +1,12 @@
-//! Redis: every write synced before it is answered (`appendfsync always`), which is what durable means here.
+//! The configuration and the client protocol for Redis.
+//!
+//! Redis runs with `appendfsync always`, so that, like etcd, it syncs each write before it responds.
 
 use load::{KEY_LEN, Method, Workload};
 
-use super::ordered::Dialect;
+use super::pipeline::Codec;
 
-/// Flags for a server that listens on `port` and keeps its log in `dir`.
+/// Returns the flags for a server that listens on `port` and keeps its append-only file in `dir`.
 pub(super) fn flags(port: u16, dir: &str) -> Vec<String> {
     let port = port.to_string();
     let words = [
@@ -26,39 +28,41 @@ pub(super) fn flags(port: u16, dir: &str) -> Vec<String> {
     words.map(str::to_owned).to_vec()
 }
 
-/// SET and GET (RESP 2).
+/// Encodes SET or GET commands in RESP 2.
 pub(super) struct Resp {
-    before: Vec<u8>,
-    after: Vec<u8>,
+    /// The bytes of a command before the key.
+    before_key: Vec<u8>,
+    /// The bytes of a command after the key.
+    after_key: Vec<u8>,
 }
 
 impl Resp {
     pub fn new(workload: &Workload) -> Resp {
         let Workload { method, value_len, .. } = *workload;
         let (words, name) = if method == Method::Put { (3, "SET") } else { (2, "GET") };
-        let before = format!("*{words}\r\n$3\r\n{name}\r\n${KEY_LEN}\r\n").into_bytes();
-        let mut after = b"\r\n".to_vec();
+        let before_key = format!("*{words}\r\n$3\r\n{name}\r\n${KEY_LEN}\r\n").into_bytes();
+        let mut after_key = b"\r\n".to_vec();
         if method == Method::Put {
-            after.extend_from_slice(format!("${value_len}\r\n").as_bytes());
-            after.resize(after.len() + value_len, b'v');
-            after.extend_from_slice(b"\r\n");
+            after_key.extend_from_slice(format!("${value_len}\r\n").as_bytes());
+            after_key.resize(after_key.len() + value_len, b'v');
+            after_key.extend_from_slice(b"\r\n");
         }
-        Resp { before, after }
+        Resp { before_key, after_key }
     }
 }
 
-impl Dialect for Resp {
-    fn greeting(&self) -> Option<Vec<u8>> {
+impl Codec for Resp {
+    fn handshake(&self) -> Option<Vec<u8>> {
         None
     }
 
-    fn request(&mut self, key: &[u8; KEY_LEN], to: &mut Vec<u8>) {
-        to.extend_from_slice(&self.before);
-        to.extend_from_slice(key);
-        to.extend_from_slice(&self.after);
+    fn request(&mut self, key: &[u8; KEY_LEN], out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.before_key);
+        out.extend_from_slice(key);
+        out.extend_from_slice(&self.after_key);
     }
 
-    fn answer(&mut self, bytes: &[u8]) -> Option<(usize, Result<(), String>)> {
+    fn parse_response(&mut self, bytes: &[u8]) -> Option<(usize, Result<(), String>)> {
         let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
         let line = String::from_utf8_lossy(&bytes[..end]).into_owned();
         let end = end + 2;
@@ -79,19 +83,22 @@ mod tests {
     }
 
     #[test]
-    fn requests_have_their_lengths() {
+    fn set_command_is_encoded_with_length_prefixes() {
         let mut put = Vec::new();
         Resp::new(&workload(Method::Put)).request(b"0123456789abcdef", &mut put);
         assert_eq!(put, b"*3\r\n$3\r\nSET\r\n$16\r\n0123456789abcdef\r\n$3\r\nvvv\r\n");
     }
 
     #[test]
-    fn answers_are_taken_whole() {
+    fn only_complete_responses_are_parsed() {
         let mut resp = Resp::new(&workload(Method::Get));
-        assert_eq!(resp.answer(b"+OK\r\n+O"), Some((5, Ok(()))));
-        assert_eq!(resp.answer(b"$3\r\nvvv\r\n"), Some((9, Ok(()))));
-        assert_eq!(resp.answer(b"$3\r\nvvv\r"), None);
-        assert!(matches!(resp.answer(b"$-1\r\n"), Some((5, Err(_)))), "no such key");
-        assert!(matches!(resp.answer(b"-ERR\r\n"), Some((6, Err(_)))));
+        assert_eq!(resp.parse_response(b"+OK\r\n+O"), Some((5, Ok(()))));
+        assert_eq!(resp.parse_response(b"$3\r\nvvv\r\n"), Some((9, Ok(()))));
+        assert_eq!(resp.parse_response(b"$3\r\nvvv\r"), None);
+        assert!(
+            matches!(resp.parse_response(b"$-1\r\n"), Some((5, Err(_)))),
+            "a missing key must count as a failure"
+        );
+        assert!(matches!(resp.parse_response(b"-ERR\r\n"), Some((6, Err(_)))));
     }
 }

@@ -1,129 +1,220 @@
-//! A report: where the numbers come from, the goals, pictures, and tables of medians; beside it every number of every round.
+//! Writes a report: a Markdown page with the setup, the goals and tables of medians, a CSV file with the
+//! values of every round, and a chart.
 
 use std::error::Error;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use super::contender::{Contender, FLAGS, Kind};
-use super::results::{Figure, Results};
+use super::baseline::baseline_table;
+use super::contender::{Contender, ETCD_FLAGS, Protocol};
+use super::results::{Metric, Results};
 use super::scenario::Options;
-use super::{goals, host, picture};
+use super::{Part, chart, goals, host};
 
-/// Writes `<date>-<host>.md`, `.csv` and pictures into `folder`, with the label before the dot if there is one; gives the
-/// first one's path.
-pub fn write_report(
-    folder: &Path,
-    data: &Path,
-    contenders: &[Contender],
-    options: &Options,
-    label: Option<&str>,
-    results: &Results,
-) -> Result<PathBuf, Box<dyn Error>> {
-    fs::create_dir_all(folder)?;
-    let label = label.map(|label| format!("-{label}")).unwrap_or_default();
-    let stem = folder.join(format!("{}-{}{label}", host::date(), host::name()));
-    let pictures = picture::draw(&stem, results)?;
-    let path = PathBuf::from(format!("{}.md", stem.display()));
-    fs::write(&path, page(data, contenders, options, &pictures, results))?;
-    fs::write(format!("{}.csv", stem.display()), results.csv())?;
-    Ok(path)
+const INTRODUCTION: &str = "\
+Values are medians over the rounds, with the minimum and maximum in parentheses. In a scenario name, `10x100`
+means 10 connections with 100 requests in flight on each, and `at 2000/s` means a constant request rate.
+See the [benchmark guide](../../README.md) for the method and the scenarios.";
+
+const BASELINE_LEGEND: &str = "\
+Each ratio is Kontiki's median divided by the baseline's. Higher is better for ops/s, and lower is better for
+all other metrics. The last column shows how much the ratio varied between rounds.";
+
+const GOALS_LEGEND: &str = "\
+These are the project's own targets for Kontiki. `2.0x` means twice, and `1/2.0` half, the value named under
+\"Relative to\". Higher is better for ops/s, and lower is better for all other metrics.";
+
+/// The flags whose values are paths on this machine, which a report does not show.
+const PATH_FLAGS: [&str; 3] = ["--subject", "--baseline", "--reference"];
+
+/// The contents of one report.
+#[derive(Debug)]
+pub struct Report<'a> {
+    /// The name of the files without their extension: the name of the part, or the value of `--label`.
+    pub name: &'a str,
+    /// The parts that were run.
+    pub parts: &'a [Part],
+    /// The servers of the run. Those without any result are not listed.
+    pub contenders: &'a [Contender],
+    /// The options of the run.
+    pub options: &'a Options,
+    /// The measurements.
+    pub results: &'a Results,
+    /// The error that ended the run early, if any.
+    pub error: Option<String>,
 }
 
-fn page(
-    data: &Path,
-    contenders: &[Contender],
-    options: &Options,
-    pictures: &[String],
-    results: &Results,
-) -> String {
-    let mut text = format!("# Servers by turns on one disk, {}\n\n", host::date());
-    for (name, value) in host::facts(data) {
-        text += &format!("- {name}: {value}\n");
+impl Report<'_> {
+    /// Writes `<host>/<name>.md`, `.csv` and `.svg` under `folder`, and returns the path of the Markdown
+    /// file. An earlier report of that name is replaced. The chart is omitted if there is nothing to draw.
+    ///
+    /// `data` is the directory in which the servers kept their data. The report describes its file system.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the chart cannot be drawn or a file cannot be written.
+    pub fn write(&self, folder: &Path, data: &Path) -> Result<PathBuf, Box<dyn Error>> {
+        let folder = folder.join(host::name());
+        fs::create_dir_all(&folder)?;
+        let path = |extension: &str| folder.join(format!("{}.{extension}", self.name));
+        fs::write(path("csv"), self.results.csv())?;
+        let chart = chart::draw(self.results)?;
+        match &chart {
+            Some(svg) => fs::write(path("svg"), svg)?,
+            None => remove_if_present(&path("svg"))?,
+        }
+        fs::write(path("md"), self.markdown(data, chart.is_some()))?;
+        Ok(path("md"))
     }
-    for Contender { binary, kind, .. } in contenders {
-        let version =
-            if *kind == Kind::ZooKeeper { "as installed".to_owned() } else { host::version(&binary.path) };
-        text += &format!("- {}: {version} {}\n", binary.name, binary.flags.join(" "));
-    }
-    text += &format!("- flags of all that speak etcd's API: {}\n", FLAGS.join(" "));
-    let arguments = std::env::args().skip(1).collect::<Vec<_>>();
-    text += &format!("- command: `cargo xtask bench {}`\n", arguments.join(" "));
-    text += &format!(
-        "- {} rounds, {} s a scenario, {} random keys of 16 bytes, values of {} bytes; medians over the rounds, \
-         in brackets the least and the greatest\n",
-        options.rounds,
-        options.duration.as_secs_f64(),
-        options.keys,
-        options.value_len
-    );
-    for picture in pictures {
-        text += &format!("\n![{picture}]({picture})\n");
-    }
-    let goals = goals::table(results, options.keys);
-    if !goals.is_empty() {
-        text += &format!("\n## Goals\n\n{goals}");
-    }
-    text += &(samples(results) + &numbers(results));
-    if !results.left_out.is_empty() {
-        text += "\n## Left out\n\n";
-        text.extend(results.left_out.iter().map(|(what, rounds)| format!("- {what} (rounds: {rounds})\n")));
-    }
-    text
-}
 
-/// A line for each kind of work and each server, with all its figures.
-fn samples(results: &Results) -> String {
-    let works = results.works(|figure| figure == Figure::Rate);
-    if works.is_empty() {
-        return String::new();
+    fn markdown(&self, data: &Path, has_chart: bool) -> String {
+        let Report { name, results, .. } = *self;
+        let mut text = format!("# Benchmark report: {name}\n\n{INTRODUCTION}\n");
+        if let Some(error) = &self.error {
+            text += &format!("\n**This report is incomplete, because the run failed:** {error}\n");
+        }
+        if has_chart {
+            text += &format!("\n![Chart of the main results in the tables below]({name}.svg)\n");
+        }
+        let missing =
+            results.missing.iter().map(|(what, rounds)| format!("- {what} (rounds affected: {rounds})\n"));
+        let sections = [
+            ("Setup", None, self.setup(data)),
+            ("Comparison with the baseline", Some(BASELINE_LEGEND), baseline_table(results)),
+            ("Throughput and latency", None, sample_table(results)),
+            ("Times and resource usage", None, single_value_table(results)),
+            ("Scenarios without a result", None, missing.collect()),
+            ("Performance goals", Some(GOALS_LEGEND), goals::table(results, self.options.keys)),
+        ];
+        for (title, legend, body) in sections.into_iter().filter(|(_, _, body)| !body.is_empty()) {
+            let legend = legend.map(|legend| format!("{legend}\n\n")).unwrap_or_default();
+            text += &format!("\n## {title}\n\n{legend}{body}");
+        }
+        text
     }
-    let mut text = "\n## Work\n\n| work | server |".to_owned();
-    text.extend(Figure::OF_SAMPLE.map(|figure| format!(" {} |", figure.name())));
-    text += &format!("\n|---|---|{}\n", "---:|".repeat(Figure::OF_SAMPLE.len()));
-    for work in works {
-        for server in results.servers() {
-            if results.median(server, work, Figure::Rate).is_none() {
+
+    /// Returns the list that describes the host, the servers and the options.
+    fn setup(&self, data: &Path) -> String {
+        let mut text = format!("- Date: {}\n", host::date());
+        for (label, value) in host::describe(data) {
+            text += &format!("- {label}: {value}\n");
+        }
+        let servers = self.results.servers();
+        for Contender { binary, protocol, .. } in self.contenders {
+            if !servers.contains(&binary.name.as_str()) {
                 continue;
             }
-            text += &format!("| {work} | {server} |");
-            text.extend(
-                Figure::OF_SAMPLE.map(|figure| format!(" {} |", cell(results, server, work, figure))),
-            );
-            text.push('\n');
+            let version = match protocol {
+                Protocol::Etcd => host::version(&binary.path),
+                Protocol::Redis => format!("{}, with `appendfsync always`", host::version(&binary.path)),
+                Protocol::ZooKeeper => "the version of the installed Debian package".to_owned(),
+            };
+            let flags: String = binary.flags.iter().map(|flag| format!(", with `{flag}`")).collect();
+            text += &format!("- {}: {version}{flags}\n", binary.name);
         }
+        text += &format!("- Flags for Kontiki and etcd: `{}`\n", ETCD_FLAGS.join(" "));
+        text += &format!("- Command: `{}`\n", command_line(std::env::args().skip(1)));
+
+        let Options { rounds, idle_rounds, soak_minutes, duration, keys, value_len, .. } = *self.options;
+        text += &format!("- Data: {keys} random keys of 16 bytes, with values of {value_len} bytes\n");
+        if self.parts != [Part::Soak] {
+            text += &format!("- Rounds: {rounds}, with {} s per scenario\n", duration.as_secs_f64());
+        }
+        if self.parts.contains(&Part::Idle) && idle_rounds != rounds {
+            text += &format!("- Rounds of the idle measurements: {idle_rounds}\n");
+        }
+        if self.parts.contains(&Part::Soak) {
+            text += &format!("- Soak: {soak_minutes} minutes, each of which counts as a round\n");
+        }
+        text
     }
-    text
 }
 
-/// A line for each number of its own, and a column for each server.
-fn numbers(results: &Results) -> String {
-    let works = results.works(|figure| matches!(figure, Figure::Alone(_)));
-    if works.is_empty() {
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Returns the shell command that repeats a run with `args`. Paths of binaries are replaced by `PATH`.
+fn command_line(mut args: impl Iterator<Item = String>) -> String {
+    let mut line = "cargo xtask bench".to_owned();
+    while let Some(arg) = args.next() {
+        let flag = arg.split('=').next().unwrap_or_default();
+        if PATH_FLAGS.contains(&flag) {
+            if flag == arg {
+                args.next();
+            }
+            line += &format!(" {flag} PATH");
+        } else if arg.contains(' ') {
+            line += &format!(" '{arg}'");
+        } else {
+            line += &format!(" {arg}");
+        }
+    }
+    line
+}
+
+/// Returns a table with a row for each scenario and server, and a column for each metric of a sample.
+fn sample_table(results: &Results) -> String {
+    let scenarios = results.scenarios(|metric| metric == Metric::Rate);
+    if scenarios.is_empty() {
         return String::new();
     }
-    let has_any = |server: &&str| {
-        works
-            .iter()
-            .any(|work| results.unit(work).is_some_and(|unit| results.median(server, work, unit).is_some()))
-    };
-    let servers = results.servers().into_iter().filter(has_any).collect::<Vec<_>>();
-    let mut text = format!("\n## Restart, memory, upkeep\n\n| | | {} |\n", servers.join(" | "));
-    text += &format!("|---|---|{}\n", "---:|".repeat(servers.len()));
-    for work in works {
-        let Some(unit) = results.unit(work) else { continue };
-        let cells = servers.iter().map(|server| cell(results, server, work, unit)).collect::<Vec<_>>();
-        text += &format!("| {work} | {} | {} |\n", unit.name(), cells.join(" | "));
+    let mut text = "| Scenario | Server |".to_owned();
+    text.extend(Metric::SAMPLE_COLUMNS.map(|metric| format!(" {} |", metric.name())));
+    text += &format!("\n|---|---|{}\n", "---:|".repeat(Metric::SAMPLE_COLUMNS.len()));
+    for scenario in scenarios {
+        for server in results.servers() {
+            if results.median(server, scenario, Metric::Rate).is_some() {
+                let cells = Metric::SAMPLE_COLUMNS.map(|metric| cell(results, server, scenario, metric));
+                text += &format!("| {scenario} | {server} | {} |\n", cells.join(" | "));
+            }
+        }
     }
     text
 }
 
-/// A median, with its spread where people look first.
-fn cell(results: &Results, server: &str, work: &str, figure: Figure) -> String {
-    let Some(median) = results.median(server, work, figure) else { return "-".to_owned() };
-    match (figure, results.spread(server, work, figure)) {
-        (Figure::Rate | Figure::P99 | Figure::Alone(_), Some(spread)) => {
-            format!("{} ({spread})", figure.text(median))
+/// Returns a table with a row for each single-value measurement and a column for each server.
+fn single_value_table(results: &Results) -> String {
+    let names = results.scenarios(|metric| matches!(metric, Metric::Single(_)));
+    let rows: Vec<_> = names.into_iter().filter_map(|name| Some((name, results.unit(name)?))).collect();
+    if rows.is_empty() {
+        return String::new();
+    }
+    let mut servers = results.servers();
+    servers.retain(|server| rows.iter().any(|&(name, unit)| results.median(server, name, unit).is_some()));
+    let mut text = format!("| Measurement | Unit | {} |\n", servers.join(" | "));
+    text += &format!("|---|---|{}\n", "---:|".repeat(servers.len()));
+    for (name, unit) in rows {
+        let cells: Vec<_> = servers.iter().map(|server| cell(results, server, name, unit)).collect();
+        text += &format!("| {name} | {} | {} |\n", unit.name(), cells.join(" | "));
+    }
+    text
+}
+
+/// Formats a median. The most important metrics also get their minimum and maximum.
+fn cell(results: &Results, server: &str, scenario: &str, metric: Metric) -> String {
+    let Some(median) = results.median(server, scenario, metric) else { return "-".to_owned() };
+    match (metric, results.spread(server, scenario, metric)) {
+        (Metric::Rate | Metric::P99 | Metric::Single(_), Some(spread)) => {
+            format!("{} ({spread})", metric.format(median))
         }
-        _ => figure.text(median),
+        _ => metric.format(median),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_line_quotes_names_and_omits_local_paths() {
+        let args = ["--only", "put 1x1", "--baseline", "/a/b", "--subject=/c", "--exact"].map(str::to_owned);
+        assert_eq!(
+            command_line(args.into_iter()),
+            "cargo xtask bench --only 'put 1x1' --baseline PATH --subject PATH --exact"
+        );
     }
 }

@@ -1,5 +1,8 @@
-//! How long a server with many keys needs to answer again, and how much memory it keeps: after an orderly stop, and after
-//! kill -9 with as much log to apply again as there can be. The file caches are dropped between two processes.
+//! The `restart` part: how long a server with many keys takes to serve its first read, and how much memory it
+//! then uses.
+//!
+//! Each round restarts the server twice: after a graceful shutdown, and after `kill -9` with a long WAL to
+//! replay. The page cache is dropped before each start.
 
 use std::error::Error;
 use std::fs;
@@ -13,22 +16,23 @@ use kontiki_tests::harness::server::{Binary, Server, Site};
 use kontiki_tests::harness::wire::{Conn, Request};
 use load::{Method, Pace, Plan, key_bytes};
 
-use super::contender::{Contender, FLAGS};
+use super::contender::{Contender, ETCD_FLAGS};
 use super::results::Results;
 use super::scenario::{Options, fill};
 
-/// How long random keys are read after the restart, so that what a restart leaves for later is brought in.
-const READING: Duration = Duration::from_secs(2);
-/// How long a first answer may take.
-const ANSWER_WITHIN: Duration = Duration::from_secs(120);
-/// How often a server that does not answer yet is asked.
-const ASK_EVERY: Duration = Duration::from_millis(1);
+/// How long random keys are read after a restart, so that data that is loaded lazily counts towards memory
+/// use.
+const READ_DURATION: Duration = Duration::from_secs(2);
+/// How long a server may take to serve its first read.
+const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(120);
+/// The pause between attempts to read from a server that is still starting.
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// What reports call the two starts.
-pub(super) const AFTER_SIGTERM: &str = "first read after SIGTERM";
-pub(super) const AFTER_KILL: &str = "first read after kill -9";
+/// The names of the two restart times in reports.
+pub(super) const AFTER_SIGTERM: &str = "restart to first read, after SIGTERM";
+pub(super) const AFTER_KILL: &str = "restart to first read, after kill -9";
 
-/// One life of a store, with two restarts in each round.
+/// Fills one store and then runs all rounds on it.
 pub fn run_restarts(
     contender: &Contender,
     options: &Options,
@@ -38,7 +42,7 @@ pub fn run_restarts(
     fill(&running, options)?;
     let mut server = running.server;
     for round in 1..=options.rounds {
-        results.turn(round, &contender.binary.name);
+        results.begin_round(round, &contender.binary.name);
         server = restart_twice(&contender.binary, server, options, results)?;
     }
     Ok(())
@@ -50,66 +54,71 @@ fn restart_twice(
     options: &Options,
     results: &mut Results,
 ) -> Result<Server, Box<dyn Error>> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let (status, site) = server.terminate()?;
-    status.ok_or_else(|| io::Error::other(format!("{} did not end after SIGTERM", binary.name)))?;
-    results.note("SIGTERM to its end", "ms", ms(begun.elapsed()));
-    results.note("data directory", "MB", files_mb(&site.data_dir())?);
+    status.ok_or_else(|| io::Error::other(format!("{} did not exit after SIGTERM", binary.name)))?;
+    results.add_value("shutdown time after SIGTERM", "ms", ms(started.elapsed()));
+    results.add_value("data directory size", "MB", directory_size_mb(&site.data_dir())?);
     let mut is_cold = drop_caches();
     let (server, first) = first_read(binary, site, options)?;
-    results.note(AFTER_SIGTERM, "ms", ms(first));
-    results.note("memory at that read", "MB", resident_mb(server.id())?);
-    read_all_over(&server, options)?;
-    results.note("memory after 2 s of random gets", "MB", resident_mb(server.id())?);
+    results.add_value(AFTER_SIGTERM, "ms", ms(first));
+    results.add_value("memory at the first read", "MB", resident_mb(server.id())?);
+    read_random_keys(&server, options)?;
+    results.add_value("memory after 2 s of random gets", "MB", resident_mb(server.id())?);
 
-    let summary = load::run(&server.client().into(), &options.puts(options.tail))?;
+    let summary = load::run(&server.client().into(), &options.put_plan(options.puts_before_kill))?;
     if summary.failures > 0 {
-        return Err(format!("puts before the kill: {:?}", summary.failure).into());
+        return Err(format!("puts failed before the server was killed: {:?}", summary.failure).into());
     }
     let site = server.kill()?;
     is_cold &= drop_caches();
     let (server, first) = first_read(binary, site, options)?;
-    results.note(AFTER_KILL, "ms", ms(first));
+    results.add_value(AFTER_KILL, "ms", ms(first));
     if let Some(replayed) = replayed(&server.log()) {
-        results.note("entries applied again", "entries", replayed);
+        results.add_value("WAL entries replayed after kill -9", "entries", replayed);
     }
     if !is_cold {
-        results.say("restarts", "from warm caches: it takes root to drop them");
+        results.log("restarts", "measured with a warm page cache, because only root can drop it");
     }
     Ok(server)
 }
 
-/// Starts `binary` and asks for one key until it is there: the time from the start of the process.
+/// Starts `binary` and reads one key until that succeeds. Returns the server and the time since its launch.
 fn first_read(binary: &Binary, site: Site, options: &Options) -> Result<(Server, Duration), Box<dyn Error>> {
     let workload = options.workload(Method::Get);
     let request = Request::grpc(workload.path(), &workload.message(&key_bytes(options.keys / 2)));
-    let begun = Instant::now();
-    let server = Server::launch(binary, site, &FLAGS)?;
-    while begun.elapsed() < ANSWER_WITHIN {
-        let answer = Conn::open(server.client()).and_then(|mut conn| conn.exchange(&request));
-        let is_there = answer.as_ref().is_ok_and(|answer| {
-            answer.status().is_some_and(|status| status.code == 0) && answer.body.len() > options.value_len
+    let started = Instant::now();
+    let server = Server::launch(binary, site, &ETCD_FLAGS)?;
+    while started.elapsed() < FIRST_READ_TIMEOUT {
+        let response = Conn::open(server.client()).and_then(|mut conn| conn.exchange(&request));
+        let has_value = response.as_ref().is_ok_and(|response| {
+            response.status().is_some_and(|status| status.code == 0)
+                && response.body.len() > options.value_len
         });
-        if is_there {
-            return Ok((server, begun.elapsed()));
+        if has_value {
+            return Ok((server, started.elapsed()));
         }
-        thread::sleep(ASK_EVERY);
+        thread::sleep(RETRY_INTERVAL);
     }
-    Err(format!("no answer within {ANSWER_WITHIN:?}: {:?}", server.log()).into())
+    Err(format!(
+        "the restarted server served no read within {FIRST_READ_TIMEOUT:?}; its log: {:?}",
+        server.log()
+    )
+    .into())
 }
 
-fn read_all_over(server: &Server, options: &Options) -> io::Result<()> {
+fn read_random_keys(server: &Server, options: &Options) -> io::Result<()> {
     let plan = Plan {
         workload: options.workload(Method::Get),
         connections: 10,
         pace: Pace::Closed { streams: 100 },
-        duration: READING,
+        duration: READ_DURATION,
         requests: None,
         seed: 1,
     };
     let summary = load::run(&server.client().into(), &plan)?;
     if summary.failures > 0 {
-        return Err(io::Error::other(format!("gets: {:?}", summary.failure)));
+        return Err(io::Error::other(format!("gets failed after the restart: {:?}", summary.failure)));
     }
     Ok(())
 }
@@ -118,12 +127,13 @@ fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }
 
-/// Writes back what is dirty and empties the page cache, if we may.
+/// Writes back dirty pages and drops the page cache. Returns false if that fails, as it does without root.
 fn drop_caches() -> bool {
     let synced = Command::new("sync").status().is_ok_and(|status| status.success());
     synced && fs::write("/proc/sys/vm/drop_caches", "3").is_ok()
 }
 
+/// Returns the resident set size of a process in megabytes.
 pub(super) fn resident_mb(id: u32) -> io::Result<f64> {
     let status = fs::read_to_string(format!("/proc/{id}/status"))?;
     resident_kib(&status)
@@ -136,18 +146,19 @@ fn resident_kib(status: &str) -> Option<u64> {
     line.trim().strip_suffix(" kB")?.parse().ok()
 }
 
-/// All files below `folder`, by length; those that go meanwhile have none.
-pub(super) fn files_mb(folder: &Path) -> io::Result<f64> {
+/// Returns the total length of the files under `folder` in megabytes. Files that are deleted during the scan
+/// are ignored.
+pub(super) fn directory_size_mb(folder: &Path) -> io::Result<f64> {
     let mut bytes = 0.0;
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let Ok(meta) = entry.metadata() else { continue };
-        bytes += if meta.is_dir() { files_mb(&entry.path())? * 1e6 } else { meta.len() as f64 };
+        bytes += if meta.is_dir() { directory_size_mb(&entry.path())? * 1e6 } else { meta.len() as f64 };
     }
     Ok(bytes / 1e6)
 }
 
-/// What the server says about its log, if it says it.
+/// Returns the number of replayed WAL entries from the server's log. Only Kontiki logs it.
 fn replayed(log: &[String]) -> Option<f64> {
     let line = log.iter().find(|line| line.contains("\"replayed-entries\":"))?;
     let number = line.split("\"replayed-entries\":").nth(1)?;
@@ -161,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_and_log_are_read() {
+    fn resident_size_and_replayed_entries_are_parsed() {
         assert_eq!(resident_kib("Name:\tx\nVmHWM:\t 9 kB\nVmRSS:\t  1234 kB\n"), Some(1234));
         assert!(resident_mb(std::process::id()).unwrap() > 0.0);
         let log = ["x".to_owned(), r#"{"msg":"starting etcd server","replayed-entries":7}"#.to_owned()];
@@ -171,11 +182,11 @@ mod tests {
     }
 
     #[test]
-    fn files_are_summed_through_folders() {
+    fn directory_size_includes_subdirectories() {
         let scratch = Scratch::new("files").unwrap();
         fs::create_dir(scratch.path().join("inner")).unwrap();
         fs::write(scratch.path().join("inner/a"), vec![0; 1_000_000]).unwrap();
         fs::write(scratch.path().join("b"), vec![0; 500_000]).unwrap();
-        assert!((files_mb(scratch.path()).unwrap() - 1.5).abs() < 1e-9);
+        assert!((directory_size_mb(scratch.path()).unwrap() - 1.5).abs() < 1e-9);
     }
 }

@@ -1,4 +1,4 @@
-//! All numbers in the order in which they came, and their medians over the rounds.
+//! Collects the measurements of a run and computes their medians over the rounds.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,245 +6,259 @@ use std::time::Duration;
 
 use load::Summary;
 
-/// What one scenario on one server in one round was like.
+/// The measurements of one scenario on one server in one round.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sample {
-    /// Operations a second.
+    /// Operations per second.
     pub rate: f64,
-    /// Latencies that half, 99 and 99.9 of 100 operations do not exceed, if the driver measures them.
+    /// The 50th, 99th and 99.9th latency percentiles, if the load generator measures them.
     pub latencies: Option<[Duration; 3]>,
-    /// What an operation cost the server, if it could be told.
+    /// The resources used per operation, if they were measured.
     pub cost: Option<Cost>,
-    /// Share of CPU time stolen by the hypervisor.
+    /// The fraction of CPU time stolen by the hypervisor, from 0 to 1.
     pub steal: f64,
 }
 
-/// What an operation cost the server.
+/// The average resources that a server used for one operation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Cost {
-    /// Its CPU time, in microseconds.
+    /// CPU time in microseconds.
     pub cpu_us: f64,
-    /// Bytes that it gave to the disk.
+    /// Bytes written to all disks of the host.
     pub written: f64,
-    /// Flushes of all disks.
+    /// Flush requests completed by all disks of the host.
     pub flushes: f64,
 }
 
-/// What a number says.
+/// The quantity that a recorded value measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Figure {
-    /// Operations a second.
+pub enum Metric {
+    /// Operations per second.
     Rate,
-    /// Milliseconds that half of all operations do not exceed.
+    /// Median latency in milliseconds.
     P50,
-    /// The same of 99 in 100.
+    /// 99th percentile latency in milliseconds.
     P99,
-    /// The same of 999 in 1000.
+    /// 99.9th percentile latency in milliseconds.
     P999,
-    /// Microseconds of server CPU an operation.
+    /// Server CPU time per operation in microseconds.
     Cpu,
-    /// Bytes to the disk an operation.
+    /// Bytes written to disk per operation.
     Written,
-    /// Disk flushes an operation.
+    /// Disk flushes per operation.
     Flushes,
-    /// Per cent of CPU time stolen by the hypervisor.
+    /// The percentage of CPU time stolen by the hypervisor.
     Steal,
-    /// A number of its own, with its unit.
-    Alone(&'static str),
+    /// A measurement that consists of a single value in the given unit, such as a restart time.
+    Single(&'static str),
 }
 
-impl Figure {
-    /// Those of a [`Sample`], in the order of a table's columns.
-    pub const OF_SAMPLE: [Figure; 8] = [
-        Figure::Rate,
-        Figure::P50,
-        Figure::P99,
-        Figure::P999,
-        Figure::Cpu,
-        Figure::Written,
-        Figure::Flushes,
-        Figure::Steal,
+impl Metric {
+    /// The metrics of a [`Sample`], in the order of the report's columns.
+    pub const SAMPLE_COLUMNS: [Metric; 8] = [
+        Metric::Rate,
+        Metric::P50,
+        Metric::P99,
+        Metric::P999,
+        Metric::Cpu,
+        Metric::Written,
+        Metric::Flushes,
+        Metric::Steal,
     ];
 
-    /// What tables call it.
+    /// Returns the label of this metric in tables and CSV files.
     pub fn name(self) -> &'static str {
         match self {
-            Figure::Rate => "ops/s",
-            Figure::P50 => "p50 ms",
-            Figure::P99 => "p99 ms",
-            Figure::P999 => "p99.9 ms",
-            Figure::Cpu => "server CPU us/op",
-            Figure::Written => "bytes to disk/op",
-            Figure::Flushes => "flushes/op",
-            Figure::Steal => "steal %",
-            Figure::Alone(unit) => unit,
+            Metric::Rate => "ops/s",
+            Metric::P50 => "p50 ms",
+            Metric::P99 => "p99 ms",
+            Metric::P999 => "p99.9 ms",
+            Metric::Cpu => "server CPU us/op",
+            Metric::Written => "bytes to disk/op",
+            Metric::Flushes => "flushes/op",
+            Metric::Steal => "steal %",
+            Metric::Single(unit) => unit,
         }
     }
 
-    /// A value with as many decimals as it deserves.
-    pub fn text(self, value: f64) -> String {
+    /// Formats `value` with a number of decimals that suits this metric.
+    pub fn format(self, value: f64) -> String {
         let decimals = match self {
-            Figure::Rate | Figure::Written => 0,
-            Figure::P50 | Figure::P99 | Figure::P999 => 3,
-            Figure::Cpu => 2,
-            Figure::Alone(_) if value.abs() < 1.0 => 2,
-            Figure::Flushes => 4,
-            Figure::Steal | Figure::Alone(_) => 1,
+            Metric::Rate | Metric::Written => 0,
+            Metric::P50 | Metric::P99 | Metric::P999 => 3,
+            Metric::Cpu => 2,
+            Metric::Single(_) if value.abs() < 1.0 => 2,
+            Metric::Flushes => 4,
+            Metric::Steal | Metric::Single(_) => 1,
         };
         format!("{value:.decimals$}")
     }
 }
 
 impl Sample {
-    /// The same with rate and latencies of a run.
-    pub(super) fn timed(self, summary: &Summary) -> Sample {
+    /// Returns this sample with the rate and the latencies of `summary`.
+    pub(super) fn with_timing(self, summary: &Summary) -> Sample {
         let latencies = Some([0.5, 0.99, 0.999].map(|quantile| summary.latencies.quantile(quantile)));
         Sample { rate: summary.rate(), latencies, ..self }
     }
 
-    /// All that is known.
-    fn figures(&self) -> Vec<(Figure, f64)> {
-        let mut figures = vec![(Figure::Rate, self.rate)];
+    /// Returns every metric that was measured, with its value.
+    fn metrics(&self) -> Vec<(Metric, f64)> {
+        let mut metrics = vec![(Metric::Rate, self.rate)];
         if let Some(latencies) = self.latencies {
             let ms = latencies.map(|latency| latency.as_secs_f64() * 1e3);
-            figures.extend([Figure::P50, Figure::P99, Figure::P999].into_iter().zip(ms));
+            metrics.extend([Metric::P50, Metric::P99, Metric::P999].into_iter().zip(ms));
         }
         if let Some(Cost { cpu_us, written, flushes }) = self.cost {
-            figures.extend([
-                (Figure::Cpu, cpu_us),
-                (Figure::Written, written),
-                (Figure::Flushes, flushes),
-                (Figure::Steal, self.steal * 100.0),
+            metrics.extend([
+                (Metric::Cpu, cpu_us),
+                (Metric::Written, written),
+                (Metric::Flushes, flushes),
+                (Metric::Steal, self.steal * 100.0),
             ]);
         }
-        figures
+        metrics
     }
 }
 
 impl fmt::Display for Sample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let figures = self.figures();
+        let metrics = self.metrics();
         let texts =
-            figures.iter().map(|(figure, value)| format!("{} {}", figure.text(*value), figure.name()));
+            metrics.iter().map(|(metric, value)| format!("{} {}", metric.format(*value), metric.name()));
         f.write_str(&texts.collect::<Vec<_>>().join("  "))
     }
 }
 
-/// One number of one server in one round.
+/// One value of one server in one round.
 #[derive(Clone, Debug)]
 struct Row {
     round: usize,
     server: String,
-    work: String,
-    figure: Figure,
+    scenario: String,
+    metric: Metric,
     value: f64,
 }
 
-/// All of them; says each as it comes.
+/// All measurements of a run, in the order in which they were taken. Each one is also printed to standard
+/// output when it is added.
 #[derive(Debug, Default)]
 pub struct Results {
     rows: Vec<Row>,
-    /// What has no numbers and why, and in how many rounds.
-    pub(super) left_out: BTreeMap<String, usize>,
+    /// The number of rounds without a result, keyed by a text that names the server, the scenario and the
+    /// reason.
+    pub(super) missing: BTreeMap<String, usize>,
     round: usize,
     server: String,
 }
 
 impl Results {
-    /// What follows is of `server`, in this round.
-    pub fn turn(&mut self, round: usize, server: &str) {
+    /// Attributes the following measurements to `server` in `round`.
+    pub fn begin_round(&mut self, round: usize, server: &str) {
         (self.round, self.server) = (round, server.to_owned());
     }
 
-    /// What a scenario was like.
-    pub fn add(&mut self, work: &str, sample: Sample) {
-        self.say(work, &sample.to_string());
-        sample.figures().into_iter().for_each(|(figure, value)| self.push(work, figure, value));
+    /// Records a sample of `scenario`.
+    pub fn add(&mut self, scenario: &str, sample: Sample) {
+        self.log(scenario, &sample.to_string());
+        sample.metrics().into_iter().for_each(|(metric, value)| self.push(scenario, metric, value));
     }
 
-    /// The same, or why it has no numbers.
-    pub fn take(&mut self, work: &str, measured: Result<Sample, &str>) {
-        match measured {
-            Ok(sample) => self.add(work, sample),
-            Err(why) => {
-                self.say(work, &format!("left out: {why}"));
-                *self.left_out.entry(format!("{}, {work}: {why}", self.server)).or_default() += 1;
+    /// Records a sample of `scenario`, or the reason why there is none.
+    pub fn add_outcome(&mut self, scenario: &str, outcome: Result<Sample, &str>) {
+        match outcome {
+            Ok(sample) => self.add(scenario, sample),
+            Err(reason) => {
+                self.log(scenario, &format!("no result: {reason}"));
+                *self.missing.entry(format!("{}, {scenario}: {reason}", self.server)).or_default() += 1;
             }
         }
     }
 
-    /// A number of its own.
-    pub fn note(&mut self, work: &str, unit: &'static str, value: f64) {
-        let figure = Figure::Alone(unit);
-        self.say(work, &format!("{} {unit}", figure.text(value)));
-        self.push(work, figure, value);
+    /// Records a measurement that consists of a single value in `unit`.
+    pub fn add_value(&mut self, scenario: &str, unit: &'static str, value: f64) {
+        let metric = Metric::Single(unit);
+        self.log(scenario, &format!("{} {unit}", metric.format(value)));
+        self.push(scenario, metric, value);
     }
 
-    /// Something that is no number.
-    pub fn say(&self, work: &str, text: &str) {
-        println!("round {} {:20} {work:34} {text}", self.round, self.server);
+    /// Prints a progress line for the current round and server. The text is not included in the report.
+    pub fn log(&self, scenario: &str, text: &str) {
+        println!("round {} {:20} {scenario:48} {text}", self.round, self.server);
     }
 
-    fn push(&mut self, work: &str, figure: Figure, value: f64) {
-        let (round, server, work) = (self.round, self.server.clone(), work.to_owned());
-        self.rows.push(Row { round, server, work, figure, value });
+    fn push(&mut self, scenario: &str, metric: Metric, value: f64) {
+        let (round, server, scenario) = (self.round, self.server.clone(), scenario.to_owned());
+        self.rows.push(Row { round, server, scenario, metric, value });
     }
 
-    /// All kinds of work whose numbers satisfy `wanted`, in the order in which they came first.
-    pub fn works(&self, wanted: impl Fn(Figure) -> bool) -> Vec<&str> {
-        let rows = self.rows.iter().filter(|row| wanted(row.figure));
-        first_of_each(rows.map(|row| row.work.as_str()))
+    /// Returns the scenarios that have a metric for which `filter` is true, in order of first appearance.
+    pub fn scenarios(&self, filter: impl Fn(Metric) -> bool) -> Vec<&str> {
+        let rows = self.rows.iter().filter(|row| filter(row.metric));
+        distinct(rows.map(|row| row.scenario.as_str()))
     }
 
-    /// All servers, in the order in which they came first.
+    /// Returns the servers that have results, in order of first appearance.
     pub fn servers(&self) -> Vec<&str> {
-        first_of_each(self.rows.iter().map(|row| row.server.as_str()))
+        distinct(self.rows.iter().map(|row| row.server.as_str()))
     }
 
-    /// The unit of a number of its own.
-    pub fn unit(&self, work: &str) -> Option<Figure> {
-        self.rows.iter().find(|row| row.work == work).map(|row| row.figure)
+    /// Returns the metric, and thus the unit, of a single-value measurement.
+    pub fn unit(&self, scenario: &str) -> Option<Metric> {
+        self.rows.iter().find(|row| row.scenario == scenario).map(|row| row.metric)
     }
 
-    /// Over the rounds.
-    pub fn median(&self, server: &str, work: &str, figure: Figure) -> Option<f64> {
-        median(self.values(server, work, figure))
+    /// Returns the median over the rounds, or `None` if nothing was recorded.
+    pub fn median(&self, server: &str, scenario: &str, metric: Metric) -> Option<f64> {
+        median(self.values(server, scenario, metric))
     }
 
-    /// The least and the greatest of the rounds, as text; none of a single round.
-    pub fn spread(&self, server: &str, work: &str, figure: Figure) -> Option<String> {
-        let mut values = self.values(server, work, figure);
+    /// Formats the minimum and the maximum over the rounds. Returns `None` if there are fewer than two
+    /// values.
+    pub fn spread(&self, server: &str, scenario: &str, metric: Metric) -> Option<String> {
+        let mut values = self.values(server, scenario, metric);
         values.sort_by(f64::total_cmp);
-        let [least, .., greatest] = values[..] else { return None };
-        Some(format!("{} to {}", figure.text(least), figure.text(greatest)))
+        let [min, .., max] = values[..] else { return None };
+        Some(format!("{} to {}", metric.format(min), metric.format(max)))
     }
 
-    fn values(&self, server: &str, work: &str, figure: Figure) -> Vec<f64> {
-        let is_one = |row: &&Row| row.server == server && row.work == work && row.figure == figure;
-        self.rows.iter().filter(is_one).map(|row| row.value).collect()
+    /// Returns the ratio of `server`'s value to `reference`'s value for each round in which both have one.
+    pub(super) fn ratios(&self, server: &str, reference: &str, scenario: &str, metric: Metric) -> Vec<f64> {
+        let rows = || self.rows.iter().filter(|row| row.scenario == scenario && row.metric == metric);
+        let ratio = |row: &Row| {
+            let other = rows().find(|other| other.server == reference && other.round == row.round)?;
+            (other.value > 0.0).then(|| row.value / other.value)
+        };
+        rows().filter(|row| row.server == server).filter_map(ratio).collect()
     }
 
-    /// Every number of every round.
+    fn values(&self, server: &str, scenario: &str, metric: Metric) -> Vec<f64> {
+        let matches = |row: &&Row| row.server == server && row.scenario == scenario && row.metric == metric;
+        self.rows.iter().filter(matches).map(|row| row.value).collect()
+    }
+
+    /// Returns every value of every round in CSV format.
     pub fn csv(&self) -> String {
-        let mut text = "round,server,work,figure,value\n".to_owned();
-        for Row { round, server, work, figure, value } in &self.rows {
-            text += &format!("{round},\"{server}\",\"{work}\",{},{value:.5}\n", figure.name());
+        let mut text = "round,server,scenario,metric,value\n".to_owned();
+        for Row { round, server, scenario, metric, value } in &self.rows {
+            text += &format!("{round},\"{server}\",\"{scenario}\",{},{value:.5}\n", metric.name());
         }
         text
     }
 }
 
-fn first_of_each<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
-    let mut known = Vec::new();
+/// Removes duplicates and keeps the order of first appearance.
+fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut seen = Vec::new();
     for name in names {
-        if !known.contains(&name) {
-            known.push(name);
+        if !seen.contains(&name) {
+            seen.push(name);
         }
     }
-    known
+    seen
 }
 
-/// The upper one of an even number.
+/// Returns the median. For an even count, this is the larger of the two middle values.
 fn median(mut numbers: Vec<f64>) -> Option<f64> {
     numbers.sort_by(f64::total_cmp);
     numbers.get(numbers.len() / 2).copied()
@@ -255,22 +269,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians_are_taken_per_work_and_server() {
+    fn medians_are_computed_per_scenario_and_server() {
         let mut results = Results::default();
         for (round, server, rate) in
             [(1, "a", 1.0), (1, "b", 10.0), (2, "a", 3.0), (2, "b", 30.0), (3, "a", 2.0), (3, "b", 20.0)]
         {
-            results.turn(round, server);
+            results.begin_round(round, server);
             results.add("put", Sample { rate, ..Sample::default() });
         }
-        results.note("memory", "MB", 7.0);
+        results.add_value("memory", "MB", 7.0);
         assert_eq!(results.servers(), ["a", "b"]);
-        assert_eq!(results.works(|figure| figure == Figure::Rate), ["put"]);
-        assert_eq!(results.works(|figure| matches!(figure, Figure::Alone(_))), ["memory"]);
-        assert_eq!(results.median("a", "put", Figure::Rate), Some(2.0));
-        assert_eq!(results.median("b", "put", Figure::Rate), Some(20.0));
-        assert_eq!(results.median("a", "memory", Figure::Alone("MB")), None);
-        assert_eq!(results.spread("b", "put", Figure::Rate).unwrap(), "10 to 30");
+        assert_eq!(results.scenarios(|metric| metric == Metric::Rate), ["put"]);
+        assert_eq!(results.scenarios(|metric| matches!(metric, Metric::Single(_))), ["memory"]);
+        assert_eq!(results.median("a", "put", Metric::Rate), Some(2.0));
+        assert_eq!(results.median("b", "put", Metric::Rate), Some(20.0));
+        assert_eq!(results.median("a", "memory", Metric::Single("MB")), None);
+        assert_eq!(results.spread("b", "put", Metric::Rate).unwrap(), "10 to 30");
         assert_eq!(results.csv().lines().count(), 8);
     }
 }

@@ -1,4 +1,4 @@
-//! The scenarios, and how one round of them is run on one server.
+//! The scenarios of the `throughput` part, and the options and measurement helpers that all parts share.
 
 use std::error::Error;
 use std::fs;
@@ -14,104 +14,110 @@ use kontiki_tests::harness::wire::{Conn, Request, frame_message};
 use load::{Method, Pace, Plan, Summary, Target, Workload, key_bytes, run_watched};
 
 use crate::streams::{
-    Audience, Mix, MixPlan, ReadPlan, Reads, RenewalPlan, Renewals, WatchPlan, Watchers, read,
+    Mix, MixPlan, ReadKind, ReadPlan, RenewalPlan, Renewals, WatchPlan, WatchScope, Watchers, run_reads,
 };
 
-use super::contender::{Contender, Prepared, Running, SUBJECT};
+use super::contender::{Contender, PreparedRun, RunningServer};
 use super::counters::Counters;
 use super::results::{Results, Sample};
-use super::{benchmark, clientv3};
+use super::{clientv3, etcd_benchmark};
 
-/// One scenario.
+/// A workload of the `throughput` part.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// What reports call it.
+    /// The name that reports show and that `--only` matches.
     pub name: &'static str,
     connections: usize,
-    driver: Driver,
-    /// Whether stores that run briefly are asked as well.
-    for_all: bool,
+    generator: Generator,
+    /// Whether this is a basic scenario, which every contender runs. See [`Contender::basic_only`].
+    is_basic: bool,
 }
 
-/// Who asks what.
+/// The load generator of a scenario and its parameters. Unless a variant names another tool, the load comes
+/// from the `load` crate or from [`crate::streams`].
 #[derive(Clone, Copy, Debug)]
-enum Driver {
-    /// Our generator, random keys, so many streams a connection.
+enum Generator {
+    /// A closed loop over random keys, with the given number of requests in flight per connection.
     Closed(Method, usize),
-    /// The same under TLS.
-    Secure(Method, usize),
-    /// Our generator, random keys, so many requests a second.
+    /// A closed loop over random keys on TLS connections, with the given number of requests in flight per
+    /// connection.
+    Tls(Method, usize),
+    /// An open loop over random keys, at the given number of requests per second.
     Open(Method, u32),
-    /// h2load, one key, so many streams a connection.
+    /// `h2load` on a single key, with the given number of streams per connection.
     H2load(Method, usize),
-    /// Our generator: so many watchers, so many puts under way until they are told.
-    Watch(usize, Audience, usize),
-    /// Our generator: so many leases renewed over so many streams a connection.
+    /// Watch events: the number of watchers, what each of them watches, and the number of puts in flight.
+    Watch(usize, WatchScope, usize),
+    /// Lease renewals: the number of leases and the number of keep-alive streams per connection.
     Renew(usize, usize),
-    /// Our generator: reads of many keys by so many readers a connection.
-    Read(Reads, usize),
-    /// Our generator: what API servers ask, by so many clients a connection, at so many requests a second if any.
+    /// Range reads: the type of read and the number of readers per connection.
+    Read(ReadKind, usize),
+    /// The Kubernetes mix: the number of clients per connection, and the requests per second if the rate is
+    /// fixed.
     Mix(usize, Option<u32>),
-    /// etcd's Go client, random keys, so many callers a connection.
+    /// etcd's Go client on random keys, with the given number of callers per connection.
     Go(Method, usize),
-    /// etcd's `benchmark`, one key, so many callers a connection.
+    /// etcd's `benchmark` tool on a single key, with the given number of callers per connection.
     Benchmark(Method, usize),
 }
 
-use Driver::{Benchmark, Closed, Go, H2load, Open, Read, Renew, Secure, Watch};
+use Generator::{Benchmark, Closed, Go, H2load, Open, Read, Renew, Tls, Watch};
 use Method::{Empty, Get, Put, SerializableGet, Txn};
 
-const fn scenario(name: &'static str, connections: usize, driver: Driver) -> Scenario {
-    Scenario { name, connections, driver, for_all: false }
+const fn scenario(name: &'static str, connections: usize, generator: Generator) -> Scenario {
+    Scenario { name, connections, generator, is_basic: false }
 }
 
-const fn for_all(name: &'static str, connections: usize, driver: Driver) -> Scenario {
-    Scenario { name, connections, driver, for_all: true }
+const fn basic(name: &'static str, connections: usize, generator: Generator) -> Scenario {
+    Scenario { name, connections, generator, is_basic: true }
 }
 
-/// All of them; connections x streams, readers or callers. An operation is a call, or what stands before the comma.
+/// All scenarios of the `throughput` part, in the order in which they run.
+///
+/// In a name, `10x100` means 10 connections with 100 requests in flight on each. An operation is one request,
+/// except in the watch scenarios, where it is one delivered event.
 pub const SCENARIOS: &[Scenario] = &[
-    scenario(EMPTY_CALL, 1, Closed(Empty, 1)),
-    for_all("put 1x1", 1, Closed(Put, 1)),
+    scenario(HEALTH_CHECK, 1, Closed(Empty, 1)),
+    basic("put 1x1", 1, Closed(Put, 1)),
     scenario("put 10x10", 10, Closed(Put, 10)),
     scenario("put 70x4", 70, Closed(Put, 4)),
-    for_all("put 10x100", 10, Closed(Put, 100)),
-    for_all("put 100x1", 100, Closed(Put, 1)),
+    basic("put 10x100", 10, Closed(Put, 100)),
+    basic("put 100x1", 100, Closed(Put, 1)),
     scenario("put 100x10", 100, Closed(Put, 10)),
     scenario("put 100x100", 100, Closed(Put, 100)),
-    for_all("put 1000x1", 1000, Closed(Put, 1)),
+    basic("put 1000x1", 1000, Closed(Put, 1)),
     scenario("put 10000x1", 10_000, Closed(Put, 1)),
-    scenario("put 10x100 h2load, one key", 10, H2load(Put, 100)),
-    scenario("put 10x100 benchmark, one key", 10, Benchmark(Put, 100)),
-    scenario("put 10x100, TLS", 10, Secure(Put, 100)),
+    scenario("put 10x100, one key, h2load", 10, H2load(Put, 100)),
+    scenario("put 10x100, one key, etcd benchmark tool", 10, Benchmark(Put, 100)),
+    scenario("put 10x100, TLS", 10, Tls(Put, 100)),
     scenario("txn 10x100", 10, Closed(Txn, 100)),
-    for_all("put at 1000/s", 10, Open(Put, 1_000)),
-    for_all("put at 2000/s", 10, Open(Put, 2_000)),
-    for_all("put at 5000/s", 10, Open(Put, 5_000)),
-    for_all("put at 10000/s", 10, Open(Put, 10_000)),
-    for_all("put at 20000/s", 10, Open(Put, 20_000)),
-    for_all("put at 50000/s", 10, Open(Put, 50_000)),
-    for_all("put at 100000/s", 10, Open(Put, 100_000)),
-    for_all("put at 150000/s", 10, Open(Put, 150_000)),
+    basic("put at 1000/s", 10, Open(Put, 1_000)),
+    basic("put at 2000/s", 10, Open(Put, 2_000)),
+    basic("put at 5000/s", 10, Open(Put, 5_000)),
+    basic("put at 10000/s", 10, Open(Put, 10_000)),
+    basic("put at 20000/s", 10, Open(Put, 20_000)),
+    basic("put at 50000/s", 10, Open(Put, 50_000)),
+    basic("put at 100000/s", 10, Open(Put, 100_000)),
+    basic("put at 150000/s", 10, Open(Put, 150_000)),
     scenario("get 1x1", 1, Closed(Get, 1)),
     scenario("get 10x10", 10, Closed(Get, 10)),
     scenario("get 70x4", 70, Closed(Get, 4)),
-    for_all("get 10x100", 10, Closed(Get, 100)),
+    basic("get 10x100", 10, Closed(Get, 100)),
     scenario("serializable get 10x100", 10, Closed(SerializableGet, 100)),
-    scenario("get 10x100 h2load, one key", 10, H2load(Get, 100)),
-    scenario("get 10x100 benchmark, one key", 10, Benchmark(Get, 100)),
-    scenario("get 10x100, TLS", 10, Secure(Get, 100)),
-    scenario("count of all keys 1x1", 1, Read(Reads::Count, 1)),
-    scenario("count of all keys 10x1", 10, Read(Reads::Count, 1)),
-    scenario("page of 10 keys, 10x1", 10, Read(Reads::Pages(10), 1)),
-    scenario("page of 500 keys, 1x1", 1, Read(Reads::Pages(500), 1)),
-    scenario("page of 500 keys, 10x1", 10, Read(Reads::Pages(500), 1)),
-    scenario("page of 1000 keys, 10x1", 10, Read(Reads::Pages(1_000), 1)),
-    scenario("page of 10000 keys, 10x1", 10, Read(Reads::Pages(10_000), 1)),
-    scenario("Kubernetes mix 70x4", 70, Driver::Mix(4, None)),
-    scenario("Kubernetes mix at 2000/s", 70, Driver::Mix(4, Some(2_000))),
-    scenario("watch event, 1000 of a prefix", 10, Watch(1_000, Audience::All, 100)),
-    scenario("watch event, 10000 of a key", 10, Watch(10_000, Audience::One, 1_000)),
+    scenario("get 10x100, one key, h2load", 10, H2load(Get, 100)),
+    scenario("get 10x100, one key, etcd benchmark tool", 10, Benchmark(Get, 100)),
+    scenario("get 10x100, TLS", 10, Tls(Get, 100)),
+    scenario("count all keys 1x1", 1, Read(ReadKind::Count, 1)),
+    scenario("count all keys 10x1", 10, Read(ReadKind::Count, 1)),
+    scenario("list page of 10 keys, 10x1", 10, Read(ReadKind::Pages(10), 1)),
+    scenario("list page of 500 keys, 1x1", 1, Read(ReadKind::Pages(500), 1)),
+    scenario("list page of 500 keys, 10x1", 10, Read(ReadKind::Pages(500), 1)),
+    scenario("list page of 1000 keys, 10x1", 10, Read(ReadKind::Pages(1_000), 1)),
+    scenario("list page of 10000 keys, 10x1", 10, Read(ReadKind::Pages(10_000), 1)),
+    scenario("Kubernetes mix 70x4", 70, Generator::Mix(4, None)),
+    scenario("Kubernetes mix at 2000/s", 70, Generator::Mix(4, Some(2_000))),
+    scenario("watch events, 1000 watchers on one prefix", 10, Watch(1_000, WatchScope::SharedPrefix, 100)),
+    scenario("watch events, 10000 watchers on separate keys", 10, Watch(10_000, WatchScope::OwnKey, 1_000)),
     scenario("lease renewal, 1000 leases", 10, Renew(1_000, 10)),
     scenario("lease renewal, 10000 leases", 10, Renew(10_000, 10)),
     scenario("clientv3 put 1x10", 1, Go(Put, 10)),
@@ -122,160 +128,184 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario("clientv3 get 70x10", 70, Go(Get, 10)),
 ];
 
-/// How much is run.
+/// The size and duration of a run, and the selection of scenarios.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Rounds; each server runs once in each.
+    /// The number of rounds. Each server runs once in each round.
     pub rounds: usize,
-    /// Seconds a scenario.
+    /// The number of rounds of the `idle` part, which takes at least 25 seconds per server and round.
+    pub idle_rounds: usize,
+    /// The duration of each scenario.
     pub duration: Duration,
-    /// Keys in the store.
+    /// The number of keys in the store.
     pub keys: u64,
-    /// Bytes a value.
+    /// The size of each value in bytes.
     pub value_len: usize,
-    /// Puts between a start and the kill before the next one.
-    pub tail: u64,
-    /// Megabytes that a follower misses.
-    pub missed_mb: u64,
-    /// Minutes of a soak.
-    pub minutes: u64,
-    /// Only scenarios whose name contains one of these; all if there is none.
+    /// The number of puts that the `restart` part sends before it kills the server.
+    pub puts_before_kill: u64,
+    /// The megabytes that the `cluster` part writes while a follower is down.
+    pub catch_up_mb: u64,
+    /// The duration of the `soak` part in minutes.
+    pub soak_minutes: u64,
+    /// If not empty, a scenario runs only if its name contains one of these texts.
     pub only: Vec<String>,
+    /// Whether the texts in `only` must equal the whole name of a scenario.
+    pub exact: bool,
 }
 
 impl Options {
-    /// Whether `--only` leaves it.
-    pub(super) fn is_chosen(&self, name: &str) -> bool {
-        self.only.is_empty() || self.only.iter().any(|only| name.contains(only.as_str()))
+    /// Returns whether `--only` selects the scenario `name`.
+    pub(super) fn is_selected(&self, name: &str) -> bool {
+        let matches = |text: &String| if self.exact { name == text } else { name.contains(text.as_str()) };
+        self.only.is_empty() || self.only.iter().any(matches)
     }
 
-    /// Calls of one key each.
+    /// Returns a workload of single-key requests over all keys of the store.
     pub(super) fn workload(&self, method: Method) -> Workload {
         Workload { method, prefix: "", keys: self.keys, value_len: self.value_len }
     }
 
-    /// The filling of a store: each key once, in no order.
-    pub(super) fn filling(&self) -> Plan {
-        self.puts(self.keys)
+    /// Returns the plan that fills a store by putting each key once, in random order.
+    pub(super) fn fill_plan(&self) -> Plan {
+        self.put_plan(self.keys)
     }
 
-    /// Puts at so many a second, for the time of a scenario.
-    pub(super) fn steady(&self, rate: f64, seed: u64) -> Plan {
-        Plan { pace: Pace::Open { rate }, duration: self.duration, requests: None, seed, ..self.filling() }
+    /// Returns a plan that sends `rate` puts per second for the duration of a scenario.
+    pub(super) fn constant_rate_plan(&self, rate: f64, seed: u64) -> Plan {
+        Plan { pace: Pace::Open { rate }, duration: self.duration, requests: None, seed, ..self.fill_plan() }
     }
 
-    /// So many puts, each key once if that is as many as there are keys.
-    pub(super) fn puts(&self, requests: u64) -> Plan {
+    /// Returns a plan that sends `requests` puts as fast as possible. If that equals the number of keys, each
+    /// key is put once.
+    pub(super) fn put_plan(&self, requests: u64) -> Plan {
         Plan {
             workload: self.workload(Put),
             connections: 10,
             pace: Pace::Closed { streams: 100 },
-            duration: ENDLESS,
+            duration: UNLIMITED,
             requests: Some(requests),
             seed: 0,
         }
     }
 }
 
-/// What reports call the filling of a store.
-pub(super) const LOAD: &str = "load 10x100, each key once";
+/// The name of the initial filling of a store in reports.
+pub(super) const INITIAL_LOAD: &str = "initial load 10x100";
 
-/// What they call the two things that a lone put cannot do without.
-pub(super) const EMPTY_CALL: &str = "empty call 1x1";
-pub(super) const DISK: &str = "the disk alone, O_DSYNC write, p50";
+/// The names of the two measurements whose sum is a lower bound for the latency of a single put.
+pub(super) const HEALTH_CHECK: &str = "health check 1x1";
+pub(super) const RAW_DISK_WRITE: &str = "raw disk write with O_DSYNC, p50";
 
-/// One life of a store: it is filled, and every scenario runs that is chosen and meant for it.
+/// Starts and fills a server, and runs one round of the selected scenarios that apply to it.
 pub fn run_scenarios(
     contender: &Contender,
     options: &Options,
     round: usize,
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
-    let is_wanted = |it: &&Scenario| options.is_chosen(it.name) && (it.for_all || !contender.briefly);
-    let wanted = SCENARIOS.iter().filter(is_wanted).collect::<Vec<_>>();
-    if wanted.is_empty() {
+    let applies = |it: &&Scenario| options.is_selected(it.name) && (it.is_basic || !contender.basic_only);
+    let selected = SCENARIOS.iter().filter(applies).collect::<Vec<_>>();
+    if selected.is_empty() {
         return Ok(());
     }
     let running = contender.start_with_tls()?;
-    if contender.binary.name == SUBJECT {
+    if contender.is_kontiki() {
         let disk = tuning::disk::measure(&scratch_root(), options.duration)?;
-        results.note(DISK, "us", disk.alone.per_mille(500).as_secs_f64() * 1e6);
+        results.add_value(RAW_DISK_WRITE, "us", disk.alone.per_mille(500).as_secs_f64() * 1e6);
     }
-    results.add(LOAD, fill(&running, options)?);
-    // Each has keys of its own: gets of just those that were put last would find them all at hand.
-    for (seed, scenario) in ((round as u64) << 8..).zip(wanted) {
+    results.add(INITIAL_LOAD, fill(&running, options)?);
+    // Each scenario has its own seed. Otherwise gets would read exactly the keys that were just put, and
+    // would find all of them in the cache.
+    for (seed, scenario) in ((round as u64) << 8..).zip(selected) {
         match measure(&running, scenario, options, seed) {
-            Ok(measured) => results.take(scenario.name, measured),
-            // The report says so; a rival's failure need not cost all other rounds.
-            Err(error) if contender.binary.name != SUBJECT => {
-                results.take(scenario.name, Err(&error.to_string()))
+            Ok(outcome) => results.add_outcome(scenario.name, outcome),
+            // A failure of another store is recorded in the report and does not abort the remaining rounds.
+            Err(error) if !contender.is_kontiki() => {
+                results.add_outcome(scenario.name, Err(&error.to_string()))
             }
             Err(error) => {
-                return Err(format!("{error}; it said last: {:?}", running.server.log().last()).into());
+                return Err(format!(
+                    "{error}; the server's last log message was {:?}",
+                    running.server.log().last()
+                )
+                .into());
             }
         }
     }
     Ok(())
 }
 
-/// Puts by `plan` for as long as `work` takes; what that gives comes with their numbers.
-pub(super) fn beside<T: Send>(
+/// Runs `plan` for as long as `task` takes on another thread. Returns the measurement and the result of the
+/// task.
+pub(super) fn measure_during<T: Send>(
     processes: &[u32],
     name: &str,
     target: &Target,
     plan: Plan,
-    work: impl FnOnce() -> T + Send,
-) -> io::Result<(Measured, T)> {
-    let plan = Plan { duration: ENDLESS, ..plan };
+    task: impl FnOnce() -> T + Send,
+) -> io::Result<(Outcome, T)> {
+    let plan = Plan { duration: UNLIMITED, ..plan };
     thread::scope(|scope| {
-        let work = scope.spawn(work);
+        let task = scope.spawn(task);
         let mut until_done =
-            |_| if work.is_finished() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
-        let measured = counted(processes, name, || run_watched(target, &plan, &mut until_done))?;
-        // A server that did not keep up has no numbers, but no peace for its work either.
-        while !work.is_finished() {
+            |_| if task.is_finished() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+        let outcome = measure_usage(processes, name, || run_watched(target, &plan, &mut until_done))?;
+        // If the server could not sustain the rate, the measurement has ended early. The load continues, so
+        // that the task does not get an idle server and finish sooner.
+        while !task.is_finished() {
             run_watched(target, &plan, &mut until_done)?;
         }
-        Ok((measured, work.join().expect("it only asks and waits")))
+        Ok((outcome, task.join().expect("the background task does not panic")))
     })
 }
 
-/// Of runs that something else ends.
-const ENDLESS: Duration = Duration::from_secs(3600);
+/// The duration of a plan that is ended by a request count or a callback instead.
+const UNLIMITED: Duration = Duration::from_secs(3600);
 
-/// Puts every key once, in no order.
-pub(super) fn fill(running: &Running, options: &Options) -> io::Result<Sample> {
-    let plan = options.filling();
+/// Puts every key once, in random order, and returns the measurement of doing so.
+pub(super) fn fill(running: &RunningServer, options: &Options) -> io::Result<Sample> {
+    let plan = options.fill_plan();
     let processes = [running.server.id()];
     let mut answered = 0;
     let run = running.prepare(plan)?;
     let load = || run().inspect(|summary| answered = summary.answered);
-    let sample = counted(&processes, LOAD, load)?.map_err(io::Error::other)?;
+    let sample = measure_usage(&processes, INITIAL_LOAD, load)?.map_err(io::Error::other)?;
     if answered != options.keys {
-        return Err(io::Error::other(format!("{answered} of {} puts answered", options.keys)));
+        return Err(io::Error::other(format!(
+            "only {answered} of {} puts completed during the initial load",
+            options.keys
+        )));
     }
     Ok(sample)
 }
 
-/// One run's numbers, or why there are none.
-pub(super) type Measured = Result<Sample, &'static str>;
+/// The reason that is reported if a server falls behind an open loop or rejects requests because of load.
+pub(super) const OVERLOADED: &str = "the server could not sustain the load";
 
-/// One run.
-fn measure(running: &Running, scenario: &Scenario, options: &Options, seed: u64) -> io::Result<Measured> {
+/// The sample of one run, or the reason why the run has no result.
+pub(super) type Outcome = Result<Sample, &'static str>;
+
+/// Runs one scenario on a running server.
+fn measure(
+    running: &RunningServer,
+    scenario: &Scenario,
+    options: &Options,
+    seed: u64,
+) -> io::Result<Outcome> {
     let Options { keys, value_len, duration, .. } = *options;
-    let Scenario { name, connections, driver, .. } = *scenario;
+    let Scenario { name, connections, generator, .. } = *scenario;
     let (server, target) = (&running.server, &running.target());
-    let calls = |method, pace| {
+    let plan_for = |method, pace| {
         let workload = options.workload(method);
         Plan { workload, connections, pace, duration, requests: None, seed }
     };
-    // Connections, and what else must be there first, are not counted.
-    let run: Prepared<'_> = match driver {
-        Closed(method, streams) => running.prepare(calls(method, Pace::Closed { streams }))?,
-        Secure(method, streams) => running.prepare_secure(calls(method, Pace::Closed { streams }))?,
-        Open(method, rate) => running.prepare(calls(method, Pace::Open { rate: f64::from(rate) }))?,
+    // Connecting and other setup happen here, before the counters are read.
+    let run: PreparedRun<'_> = match generator {
+        Closed(method, streams) => running.prepare(plan_for(method, Pace::Closed { streams }))?,
+        Tls(method, streams) => running.prepare_tls(plan_for(method, Pace::Closed { streams }))?,
+        Open(method, rate) => running.prepare(plan_for(method, Pace::Open { rate: f64::from(rate) }))?,
         Benchmark(method, callers) => {
-            return benchmark::measure(server, method, connections, callers, options);
+            return etcd_benchmark::measure(server, method, connections, callers, options);
         }
         H2load(method, streams) => {
             return h2load(server, scenario, &options.workload(method), streams, options);
@@ -283,11 +313,11 @@ fn measure(running: &Running, scenario: &Scenario, options: &Options, seed: u64)
         Go(method, callers) => {
             return clientv3::measure(server, method, connections, callers, options, seed);
         }
-        Read(reads, readers) => {
-            let plan = ReadPlan { reads, keys, connections, readers, duration, seed };
-            Box::new(move || read(target, &plan))
+        Read(kind, readers) => {
+            let plan = ReadPlan { kind, keys, connections, readers, duration, seed };
+            Box::new(move || run_reads(target, &plan))
         }
-        Driver::Mix(clients, rate) => {
+        Generator::Mix(clients, rate) => {
             let pace = match rate {
                 Some(rate) => Pace::Open { rate: f64::from(rate) },
                 None => Pace::Closed { streams: clients },
@@ -295,8 +325,8 @@ fn measure(running: &Running, scenario: &Scenario, options: &Options, seed: u64)
             let mix = Mix::open(target, &MixPlan { connections, clients, pace, duration, seed })?;
             Box::new(move || mix.run())
         }
-        Watch(watchers, audience, puts) => {
-            let plan = WatchPlan { watchers, connections, audience, puts, value_len, duration };
+        Watch(watchers, scope, puts) => {
+            let plan = WatchPlan { watchers, connections, scope, puts, value_len, duration };
             let watchers = Watchers::open(target, &plan)?;
             Box::new(move || watchers.run())
         }
@@ -305,31 +335,36 @@ fn measure(running: &Running, scenario: &Scenario, options: &Options, seed: u64)
             Box::new(move || renewals.run())
         }
     };
-    counted(&[server.id()], name, run)
+    measure_usage(&[server.id()], name, run)
 }
 
-/// What `run` gives, with what the server spent meanwhile. Errors: a failed operation.
-pub(super) fn counted(
+/// Calls `run` and measures the resources that `processes` use in the meantime.
+///
+/// An overloaded server yields no sample. Any other failed operation is an error.
+pub(super) fn measure_usage(
     processes: &[u32],
     name: &str,
     run: impl FnOnce() -> io::Result<Summary>,
-) -> io::Result<Measured> {
+) -> io::Result<Outcome> {
     let before = Counters::read(processes)?;
     let summary = run().map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))?;
-    let spent = Counters::read(processes)?.since(&before);
-    // An overloaded server may say so.
-    let is_refused = |failure: &String| failure.contains("too many requests");
-    if !summary.kept_up || summary.failure.as_ref().is_some_and(is_refused) {
-        return Ok(Err("it does not keep up"));
+    let usage = Counters::read(processes)?.since(&before);
+    // An overloaded server may reject requests instead of falling behind.
+    let is_overload_error = |failure: &String| failure.contains("too many requests");
+    if !summary.kept_up || summary.failure.as_ref().is_some_and(is_overload_error) {
+        return Ok(Err(OVERLOADED));
     }
     if summary.failures > 0 {
-        return Err(io::Error::other(format!("{name}: {} failed: {:?}", summary.failures, summary.failure)));
+        return Err(io::Error::other(format!(
+            "{name}: {} operations failed; the first error was {:?}",
+            summary.failures, summary.failure
+        )));
     }
-    Ok(Ok(spent.by(summary.operations).timed(&summary)))
+    Ok(Ok(usage.per_operation(summary.operations).with_timing(&summary)))
 }
 
-/// What is said where it is not installed.
-const NO_H2LOAD: &str = "needs h2load (Debian: apt-get install nghttp2-client), which is not installed";
+/// The reason that is reported if `h2load` is not installed.
+const NO_H2LOAD: &str = "h2load is not installed (Debian: apt-get install nghttp2-client)";
 
 fn h2load(
     server: &Server,
@@ -337,7 +372,7 @@ fn h2load(
     workload: &Workload,
     streams: usize,
     options: &Options,
-) -> io::Result<Measured> {
+) -> io::Result<Outcome> {
     let scratch = Scratch::new("h2load")?;
     let body = scratch.path().join("body");
     let message = workload.message(&key_bytes(0));
@@ -347,10 +382,10 @@ fn h2load(
     command.args(["-D", &options.duration.as_secs().max(1).to_string(), "-d", &body.display().to_string()]);
     command.args(["-H", "content-type: application/grpc", "-H", "te: trailers"]);
     command.arg(format!("http://{}{}", server.client(), workload.path()));
-    // h2load does not look at trailers.
+    // h2load ignores trailers and cannot detect gRPC errors, so check once that the request succeeds.
     let sample = Conn::open(server.client())?.exchange(&Request::grpc(workload.path(), &message))?;
     if sample.status().is_none_or(|status| status.code != 0) {
-        return Err(io::Error::other(format!("{}: {sample:?}", scenario.name)));
+        return Err(io::Error::other(format!("{}: the trial request failed: {sample:?}", scenario.name)));
     }
     let before = Counters::read(&[server.id()])?;
     let output = match command.output() {
@@ -358,13 +393,15 @@ fn h2load(
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Err(NO_H2LOAD)),
         Err(error) => return Err(error),
     };
-    let spent = Counters::read(&[server.id()])?.since(&before);
-    let (rate, count) = read_h2load(&output).ok_or_else(|| io::Error::other(format!("h2load: {output}")))?;
-    Ok(Ok(Sample { rate, ..spent.by(count) }))
+    let usage = Counters::read(&[server.id()])?.since(&before);
+    let (rate, count) = parse_h2load(&output)
+        .ok_or_else(|| io::Error::other(format!("h2load reported errors or no request rate: {output}")))?;
+    Ok(Ok(Sample { rate, ..usage.per_operation(count) }))
 }
 
-/// Requests a second and their number, if all were answered with a 2xx.
-fn read_h2load(output: &str) -> Option<(f64, u64)> {
+/// Parses the request rate and the request count from h2load's output. Returns `None` unless every response
+/// had a 2xx status.
+fn parse_h2load(output: &str) -> Option<(f64, u64)> {
     let line = |start: &str| output.lines().find(|line| line.starts_with(start));
     let rate = line("finished in")?.split(", ").find_map(|part| part.strip_suffix(" req/s"))?.parse().ok()?;
     let codes = line("status codes:")?;
@@ -378,11 +415,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn h2load_is_read() {
+    fn h2load_output_yields_a_rate_only_without_errors() {
         let output = "finished in 2.00s, 53190.50 req/s, 3.41MB/s\nrequests: 106381 total\n\
                       status codes: 106381 2xx, 0 3xx, 0 4xx, 0 5xx\n";
-        assert_eq!(read_h2load(output), Some((53_190.5, 106_381)));
-        assert_eq!(read_h2load(&output.replace("0 4xx", "7 4xx")), None);
-        assert_eq!(read_h2load("h2load: no such option"), None);
+        assert_eq!(parse_h2load(output), Some((53_190.5, 106_381)));
+        assert_eq!(parse_h2load(&output.replace("0 4xx", "7 4xx")), None);
+        assert_eq!(parse_h2load("h2load: no such option"), None);
     }
 }

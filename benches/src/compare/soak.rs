@@ -1,4 +1,6 @@
-//! Puts at half of the rate that a server can take, minute after minute: whether memory, descriptors and latency stay as they are.
+//! The `soak` part: a long run of puts at half of the server's maximum rate, with regular compactions.
+//!
+//! It shows whether memory, file descriptors, disk usage and latency stay stable over time.
 
 use std::error::Error;
 use std::fs;
@@ -11,47 +13,50 @@ use kontiki_tests::harness::client::Client;
 use load::Plan;
 
 use super::contender::Contender;
-use super::restart::{files_mb, resident_mb};
+use super::restart::{directory_size_mb, resident_mb};
 use super::results::Results;
-use super::scenario::{Options, beside, fill};
+use super::scenario::{Options, fill, measure_during};
 
-/// At such rates a gigabyte is written in less than a minute.
+/// Compactions must be frequent, because the load writes a gigabyte in less than a minute.
 const COMPACTIONS_PER_MINUTE: u32 = 4;
 
-/// The greatest rate that lasts: without compactions the store would be full in a minute.
-const MOST: &str = "soak: put 10x100 for a minute, with compactions";
+/// The name of the measurement of the maximum sustainable rate. It includes compactions, because the store
+/// would otherwise be full within a minute.
+const PEAK: &str = "soak: put 10x100 for one minute, with compactions";
 
-/// What reports call the numbers of a stretch of minutes.
-pub(super) struct Stretch {
+/// The names under which the measurements of one period of the run are reported.
+pub(super) struct Period {
     pub puts: &'static str,
     pub memory: &'static str,
     pub descriptors: &'static str,
     pub disk: &'static str,
 }
 
-/// In the first the store grows to its size; the other two are compared.
-pub(super) const THIRDS: [Stretch; 3] = [
-    Stretch {
-        puts: "soak, first third",
-        memory: "memory, first third",
-        descriptors: "descriptors, first third",
-        disk: "disk, first third",
+/// The three periods of a run. The store grows to its steady size in the first, and the goals compare the
+/// other two.
+pub(super) const THIRDS: [Period; 3] = [
+    Period {
+        puts: "soak: put at half rate, first third",
+        memory: "soak: memory, first third",
+        descriptors: "soak: file descriptors, first third",
+        disk: "soak: data directory size, first third",
     },
-    Stretch {
-        puts: "soak, second third",
-        memory: "memory, second third",
-        descriptors: "descriptors, second third",
-        disk: "disk, second third",
+    Period {
+        puts: "soak: put at half rate, second third",
+        memory: "soak: memory, second third",
+        descriptors: "soak: file descriptors, second third",
+        disk: "soak: data directory size, second third",
     },
-    Stretch {
-        puts: "soak, last third",
-        memory: "memory, last third",
-        descriptors: "descriptors, last third",
-        disk: "disk, last third",
+    Period {
+        puts: "soak: put at half rate, last third",
+        memory: "soak: memory, last third",
+        descriptors: "soak: file descriptors, last third",
+        disk: "soak: data directory size, last third",
     },
 ];
 
-/// One long life of a store; each minute is a round.
+/// Fills one store, measures its maximum rate, and then runs at half of that rate. Each minute is recorded as
+/// a round.
 pub fn run_soak(
     contender: &Contender,
     options: &Options,
@@ -62,26 +67,29 @@ pub fn run_soak(
     let (server, id) = (&running.server, running.server.id());
     let address = server.client();
     let one_minute = |name, plan| {
-        let (measured, compacted) =
-            beside(&[id], name, &running.target(), plan, || compact_for_a_minute(address))?;
-        compacted.map(|()| measured)
+        let (outcome, compacted) =
+            measure_during(&[id], name, &running.target(), plan, || compact_for_a_minute(address))?;
+        compacted.map(|()| outcome)
     };
-    let most = one_minute(MOST, Plan { requests: None, ..options.filling() })??;
-    results.add(MOST, most);
-    for minute in 0..options.minutes {
-        results.turn(minute as usize + 1, &contender.binary.name);
-        let stretch = &THIRDS[(minute * 3 / options.minutes) as usize];
-        results.take(stretch.puts, one_minute(stretch.puts, options.steady(most.rate / 2.0, minute + 1))?);
-        results.note(stretch.memory, "MB", resident_mb(id)?);
-        results.note(stretch.descriptors, "open", fs::read_dir(format!("/proc/{id}/fd"))?.count() as f64);
-        results.note(stretch.disk, "MB", files_mb(&server.site().data_dir())?);
+    let peak = one_minute(PEAK, Plan { requests: None, ..options.fill_plan() })??;
+    results.add(PEAK, peak);
+    for minute in 0..options.soak_minutes {
+        results.begin_round(minute as usize + 1, &contender.binary.name);
+        let period = &THIRDS[(minute * 3 / options.soak_minutes) as usize];
+        results.add_outcome(
+            period.puts,
+            one_minute(period.puts, options.constant_rate_plan(peak.rate / 2.0, minute + 1))?,
+        );
+        results.add_value(period.memory, "MB", resident_mb(id)?);
+        results.add_value(period.descriptors, "open", fs::read_dir(format!("/proc/{id}/fd"))?.count() as f64);
+        results.add_value(period.disk, "MB", directory_size_mb(&server.site().data_dir())?);
     }
     Ok(())
 }
 
 fn compact_for_a_minute(address: SocketAddr) -> io::Result<()> {
     let mut client = Client::open(address)?;
-    let failed = |status| io::Error::other(format!("{status:?}"));
+    let failed = |status| io::Error::other(format!("a put or a compaction failed: {status:?}"));
     for _ in 0..COMPACTIONS_PER_MINUTE {
         let revision = client.put(b"compaction", b"")?.map_err(failed)?.header.unwrap_or_default().revision;
         client.compact(revision, false)?.map_err(failed)?;

@@ -1,10 +1,12 @@
-//! ZooKeeper, as it is installed: every write is in the synced transaction log before it is answered.
+//! The configuration and the client protocol for ZooKeeper.
+//!
+//! ZooKeeper runs with its default durability: it syncs each write to its transaction log before it responds.
 
 use load::{KEY_LEN, Method, Workload};
 
-use super::ordered::Dialect;
+use super::pipeline::Codec;
 
-/// The configuration of a server that listens on `port` and keeps its data in `dir`.
+/// Returns the `zoo.cfg` for a server that listens on `port` and keeps its data in `dir`.
 pub(super) fn configuration(port: u16, dir: &str) -> String {
     format!(
         "tickTime=2000\ndataDir={dir}\nclientPort={port}\nclientPortAddress=127.0.0.1\nmaxClientCnxns=0\n\
@@ -12,101 +14,107 @@ pub(super) fn configuration(port: u16, dir: &str) -> String {
     )
 }
 
-/// Operation codes of its protocol.
+/// Operation codes of the ZooKeeper protocol.
 const CREATE: i32 = 1;
 const GET_DATA: i32 = 4;
 const SET_DATA: i32 = 5;
-/// Milliseconds without a word after which the server ends a session.
-const SESSION_TIMEOUT: i32 = 40_000;
-/// Length, request number, transaction, error.
-const REPLY_LEN: usize = 20;
+/// The session timeout in milliseconds.
+const SESSION_TIMEOUT_MS: i32 = 40_000;
+/// The length of a reply header: the message length, the request ID, the transaction ID and the error code.
+const REPLY_HEADER_LEN: usize = 20;
 
-/// One node a key, below the root. Nodes are created by whoever fills the store, and written after that.
+/// Encodes requests in Jute, ZooKeeper's serialization format.
+///
+/// Each key is a znode directly under the root. The initial load creates the znodes, and later puts overwrite
+/// their data.
 pub(super) struct Jute {
     operation: i32,
     value_len: usize,
-    requests: i32,
+    request_id: i32,
 }
 
 impl Jute {
-    /// One who only greets.
-    pub fn greeter() -> Jute {
-        Jute { operation: GET_DATA, value_len: 0, requests: 0 }
+    /// Returns a codec that is used only for the session handshake.
+    pub fn handshake_only() -> Jute {
+        Jute { operation: GET_DATA, value_len: 0, request_id: 0 }
     }
 
-    pub fn new(workload: &Workload, fills: bool) -> Jute {
+    pub fn new(workload: &Workload, creates_keys: bool) -> Jute {
         let operation = match workload.method {
-            Method::Put if fills => CREATE,
+            Method::Put if creates_keys => CREATE,
             Method::Put => SET_DATA,
             Method::Get | Method::SerializableGet => GET_DATA,
-            Method::Txn | Method::Empty => unreachable!("only servers of etcd's API are asked for that"),
+            Method::Txn | Method::Empty => {
+                unreachable!("this request type is sent only to servers that implement the etcd API")
+            }
         };
-        Jute { operation, value_len: workload.value_len, requests: 0 }
+        Jute { operation, value_len: workload.value_len, request_id: 0 }
     }
 }
 
-fn int(to: &mut Vec<u8>, number: i32) {
-    to.extend_from_slice(&number.to_be_bytes());
+fn put_int(out: &mut Vec<u8>, number: i32) {
+    out.extend_from_slice(&number.to_be_bytes());
 }
 
-fn buffer(to: &mut Vec<u8>, bytes: &[u8]) {
-    int(to, bytes.len() as i32);
-    to.extend_from_slice(bytes);
+fn put_buffer(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_int(out, bytes.len() as i32);
+    out.extend_from_slice(bytes);
 }
 
-impl Dialect for Jute {
-    fn greeting(&self) -> Option<Vec<u8>> {
-        let mut greeting = vec![0; 4 + 8];
-        int(&mut greeting, SESSION_TIMEOUT);
-        greeting.extend([0; 8]);
-        buffer(&mut greeting, &[0; 16]);
-        let mut whole = Vec::new();
-        buffer(&mut whole, &greeting);
-        Some(whole)
+impl Codec for Jute {
+    fn handshake(&self) -> Option<Vec<u8>> {
+        let mut handshake = vec![0; 4 + 8];
+        put_int(&mut handshake, SESSION_TIMEOUT_MS);
+        handshake.extend([0; 8]);
+        put_buffer(&mut handshake, &[0; 16]);
+        let mut framed = Vec::new();
+        put_buffer(&mut framed, &handshake);
+        Some(framed)
     }
 
-    fn request(&mut self, key: &[u8; KEY_LEN], to: &mut Vec<u8>) {
-        self.requests = self.requests.wrapping_add(1);
-        let at = to.len();
-        int(to, 0);
-        int(to, self.requests & i32::MAX);
-        int(to, self.operation);
-        buffer(to, &[b"/", &key[..]].concat());
+    fn request(&mut self, key: &[u8; KEY_LEN], out: &mut Vec<u8>) {
+        self.request_id = self.request_id.wrapping_add(1);
+        let at = out.len();
+        put_int(out, 0);
+        put_int(out, self.request_id & i32::MAX);
+        put_int(out, self.operation);
+        put_buffer(out, &[b"/", &key[..]].concat());
         if self.operation == GET_DATA {
-            // No watch.
-            to.push(0);
+            // Do not set a watch.
+            out.push(0);
         } else {
-            int(to, self.value_len as i32);
-            to.resize(to.len() + self.value_len, b'v');
+            put_int(out, self.value_len as i32);
+            out.resize(out.len() + self.value_len, b'v');
         }
         match self.operation {
             CREATE => {
-                // One who may do everything: anybody. And a node that stays.
-                int(to, 1);
-                int(to, 31);
-                buffer(to, b"world");
-                buffer(to, b"anyone");
-                int(to, 0);
+                // One ACL entry that grants all permissions to `world:anyone`, followed by the flags of a
+                // persistent znode.
+                put_int(out, 1);
+                put_int(out, 31);
+                put_buffer(out, b"world");
+                put_buffer(out, b"anyone");
+                put_int(out, 0);
             }
-            // Of any version.
-            SET_DATA => int(to, -1),
+            // Version -1 matches any version.
+            SET_DATA => put_int(out, -1),
             _ => {}
         }
-        let len = (to.len() - at - 4) as i32;
-        to[at..at + 4].copy_from_slice(&len.to_be_bytes());
+        let len = (out.len() - at - 4) as i32;
+        out[at..at + 4].copy_from_slice(&len.to_be_bytes());
     }
 
-    fn answer(&mut self, bytes: &[u8]) -> Option<(usize, Result<(), String>)> {
+    fn parse_response(&mut self, bytes: &[u8]) -> Option<(usize, Result<(), String>)> {
         let len = 4 + u32::from_be_bytes(*bytes.first_chunk()?) as usize;
-        let answer = bytes.get(..len)?;
-        let error = answer
-            .get(REPLY_LEN - 4..REPLY_LEN)
+        let response = bytes.get(..len)?;
+        let error = response
+            .get(REPLY_HEADER_LEN - 4..REPLY_HEADER_LEN)
             .map_or(0, |error| i32::from_be_bytes(error.try_into().expect("four bytes")));
-        // The greeting's answer has the session's number there.
-        let is_greeting = self.requests == 0 || answer[4..8] == [0; 4];
-        let verdict =
-            if is_greeting || error == 0 { Ok(()) } else { Err(format!("ZooKeeper error {error}")) };
-        Some((len, verdict))
+        // In the handshake response, the bytes at the position of the error code belong to the session ID.
+        let is_handshake = self.request_id == 0 || response[4..8] == [0; 4];
+        let result =
+            if is_handshake || error == 0 { Ok(()) } else { Err(format!("ZooKeeper error {error}")) };
+        Some((len, result))
     }
 }
 
@@ -115,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_have_their_length_and_number() {
+    fn request_starts_with_its_length_and_id() {
         let workload = Workload { method: Method::Get, prefix: "", keys: 1, value_len: 0 };
         let mut jute = Jute::new(&workload, false);
         let mut bytes = Vec::new();
@@ -125,17 +133,17 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_read() {
+    fn error_code_of_a_reply_is_reported() {
         let workload = Workload { method: Method::Put, prefix: "", keys: 1, value_len: 0 };
         let mut jute = Jute::new(&workload, false);
         jute.request(&[b'0'; KEY_LEN], &mut Vec::new());
         let reply = |error: i32| {
             let mut bytes = Vec::new();
-            buffer(&mut bytes, &[&1i32.to_be_bytes()[..], &[0; 8], &error.to_be_bytes()].concat());
+            put_buffer(&mut bytes, &[&1i32.to_be_bytes()[..], &[0; 8], &error.to_be_bytes()].concat());
             bytes
         };
-        assert_eq!(jute.answer(&reply(0)), Some((20, Ok(()))));
-        assert!(matches!(jute.answer(&reply(-101)), Some((20, Err(_)))));
-        assert_eq!(jute.answer(&reply(0)[..19]), None);
+        assert_eq!(jute.parse_response(&reply(0)), Some((20, Ok(()))));
+        assert!(matches!(jute.parse_response(&reply(-101)), Some((20, Err(_)))));
+        assert_eq!(jute.parse_response(&reply(0)[..19]), None);
     }
 }

@@ -1,13 +1,15 @@
-//! Fields of a protobuf message, read where they are: a million events a second are not decoded into objects.
+//! Reads protobuf fields in place. At a million events per second, decoding responses into structs would cost
+//! the load generator too much.
 
-/// What a field holds.
+/// The value of a varint field or of a length-delimited field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Value<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// The fields of `message` in order, each with its number, up to the first that is neither a varint nor has a length.
+/// Iterates over the field numbers and values of `message`. Iteration stops at the first field that is
+/// truncated or has another wire type.
 pub(super) fn fields(message: &[u8]) -> impl Iterator<Item = (u64, Value<'_>)> {
     let mut rest = message;
     std::iter::from_fn(move || {
@@ -26,19 +28,19 @@ pub(super) fn fields(message: &[u8]) -> impl Iterator<Item = (u64, Value<'_>)> {
     })
 }
 
-/// The last field of that number, if it holds a number.
+/// Returns the last varint value of `field` in `message`.
 pub(super) fn number(message: &[u8], field: u64) -> Option<u64> {
-    let numbers = fields(message).filter_map(|(of, value)| match value {
-        Value::Number(number) if of == field => Some(number),
+    let numbers = fields(message).filter_map(|(field_number, value)| match value {
+        Value::Number(number) if field_number == field => Some(number),
         _ => None,
     });
     numbers.last()
 }
 
-/// The last field of that number, if it holds bytes.
+/// Returns the last length-delimited value of `field` in `message`.
 pub(super) fn bytes(message: &[u8], field: u64) -> Option<&[u8]> {
-    let all = fields(message).filter_map(|(of, value)| match value {
-        Value::Bytes(bytes) if of == field => Some(bytes),
+    let all = fields(message).filter_map(|(field_number, value)| match value {
+        Value::Bytes(bytes) if field_number == field => Some(bytes),
         _ => None,
     });
     all.last()
@@ -65,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_those_that_prost_writes() {
+    fn fields_encoded_by_prost_are_read_back() {
         let header = pb::ResponseHeader { revision: 300, ..Default::default() };
         let response = pb::LeaseKeepAliveResponse { header: Some(header), id: -1, ttl: 7 };
         let message = response.encode_to_vec();
@@ -76,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_ends() {
+    fn truncated_field_ends_the_iteration() {
         let message = pb::LeaseKeepAliveRequest { id: i64::MAX }.encode_to_vec();
         for len in 0..message.len() {
             assert_eq!(fields(&message[..len]).count(), 0, "{len}");

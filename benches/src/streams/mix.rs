@@ -1,5 +1,7 @@
-//! What kube-apiserver asks for in a running cluster: reads of one object, updates guarded by its revision, objects that
-//! come and go, and pages of lists. Each client has objects of its own, so it knows what every answer must be.
+//! The Kubernetes mix, which imitates the requests of kube-apiserver in a running cluster.
+//!
+//! The mix consists of single-object reads, updates guarded by the object's revision, creations and
+//! deletions, and list pages. Each client owns its objects, so it can check every response.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,55 +14,57 @@ use load::{DRAIN_MAX, Latencies, Pace, Summary, Target, call};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use prost::Message;
 
-use super::calls::{Calls, turn};
+use super::connection::{GrpcConnection, poll_connections};
 use super::fields::{bytes, number};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
-/// All objects are between these.
+/// The key range that contains all objects.
 const PODS: &str = "/registry/pods/";
 const PODS_END: &str = "/registry/pods0";
-/// Objects of each client, and the length of the longest and the shortest.
+/// The number of objects per client.
 const OBJECTS: usize = 50;
+/// The minimum and maximum size of an object in bytes.
 const OBJECT_LEN: [i64; 2] = [300, 2000];
-/// Keys of a page.
-const PAGE: i64 = 500;
+/// The maximum number of keys in a list page.
+const PAGE_LIMIT: i64 = 500;
 
-/// What a client does, and how often in a hundred times.
-const STEPS: [(Step, u64); 4] = [(Step::Get, 47), (Step::Update, 45), (Step::Replace, 6), (Step::Page, 2)];
+/// The operations of a client and their shares in percent.
+const OPERATIONS: [(Operation, u64); 4] =
+    [(Operation::Get, 47), (Operation::Update, 45), (Operation::DeleteOrCreate, 6), (Operation::Page, 2)];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum Operation {
     Get,
     Update,
-    /// Deletes an object, or creates it again.
-    Replace,
+    /// Deletes the object if it exists, and otherwise creates it.
+    DeleteOrCreate,
     Page,
 }
 
-/// A run.
+/// The parameters of a run of the Kubernetes mix.
 #[derive(Clone, Copy, Debug)]
 pub struct MixPlan {
-    /// Over how many connections.
+    /// The number of connections.
     pub connections: usize,
-    /// Clients of each.
+    /// The number of clients on each connection. Each has at most one request in flight.
     pub clients: usize,
-    /// All clients all the time, or so many requests a second.
+    /// Whether all clients are always busy, or requests are sent at a fixed rate.
     pub pace: Pace,
-    /// For how long.
+    /// The duration of the run.
     pub duration: Duration,
-    /// Chooses what is done.
+    /// The seed for the random choice of operations, objects and sizes.
     pub seed: u64,
 }
 
-/// Clients whose objects are there.
+/// A run of the Kubernetes mix whose connections are open and whose objects have been created.
 pub struct Mix {
     plan: MixPlan,
-    connections: Vec<Calls>,
-    /// By connection.
+    connections: Vec<GrpcConnection>,
+    /// All clients, grouped by connection.
     clients: Vec<Client>,
-    /// Those that have nothing under way.
+    /// The indexes of the clients that have no request in flight.
     idle: VecDeque<usize>,
 }
 
@@ -71,29 +75,39 @@ impl std::fmt::Debug for Mix {
 }
 
 impl Mix {
-    /// Connects, deletes what an earlier run left, and creates all objects.
+    /// Connects, deletes the objects of any earlier run, and creates all objects.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a connection or a request fails.
     pub fn open(target: &Target, plan: &MixPlan) -> io::Result<Mix> {
         call(target, DELETE, &del_range(PODS, PODS_END).encode_to_vec())?;
-        let connections =
-            (0..plan.connections).map(|_| Calls::open(target, TXN)).collect::<io::Result<Vec<_>>>()?;
+        let connections = (0..plan.connections)
+            .map(|_| GrpcConnection::open(target, TXN))
+            .collect::<io::Result<Vec<_>>>()?;
         let count = plan.connections * plan.clients;
         let clients = (0..count).map(|number| Client::new(number as u64, plan.seed)).collect();
         let mut mix = Mix { plan: *plan, connections, clients, idle: (0..count).collect() };
         let mut unused = Latencies::default();
         for object in 0..OBJECTS {
             while let Some(client) = mix.idle.pop_front() {
-                let calls = &mut mix.connections[client / plan.clients];
-                mix.clients[client].ask(calls, Step::Replace, object, Instant::now())?;
+                let conn = &mut mix.connections[client / plan.clients];
+                mix.clients[client].send(conn, Operation::DeleteOrCreate, object, Instant::now())?;
             }
             let end = Instant::now() + DRAIN_MAX;
             while mix.idle.len() < count && Instant::now() < end {
-                mix.turn(end, &mut unused)?;
+                mix.poll_once(end, &mut unused)?;
             }
         }
         Ok(mix)
     }
 
-    /// Asks until the time is over. Errors: an answer that is not what it must be.
+    /// Sends requests for the planned duration and returns the measurements.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a connection or a request fails, or if a response does not match the client's
+    /// objects.
     pub fn run(mut self) -> io::Result<Summary> {
         let start = Instant::now();
         let end = start + self.plan.duration;
@@ -105,21 +119,21 @@ impl Mix {
                 Pace::Closed { .. } => now,
                 Pace::Open { rate } => start + Duration::from_secs_f64(sent as f64 / rate),
             };
-            // Whoever has no client waits for one, and its time counts.
+            // If no client is idle, a due request has to wait, and the wait counts towards its latency.
             while due(sent) <= now
                 && let Some(client) = self.idle.pop_front()
             {
-                let calls = &mut self.connections[client / self.plan.clients];
-                self.clients[client].step(calls, due(sent))?;
+                let conn = &mut self.connections[client / self.plan.clients];
+                self.clients[client].send_random(conn, due(sent))?;
                 sent += 1;
             }
             let next = if self.idle.is_empty() { end } else { due(sent).min(end) };
-            self.turn(next, &mut latencies)?;
+            self.poll_once(next, &mut latencies)?;
         }
         let (elapsed, answered) = (start.elapsed(), latencies.len() as u64);
-        let drained = Instant::now() + DRAIN_MAX;
-        while self.idle.len() < self.clients.len() && Instant::now() < drained {
-            self.turn(drained, &mut latencies)?;
+        let drain_deadline = Instant::now() + DRAIN_MAX;
+        while self.idle.len() < self.clients.len() && Instant::now() < drain_deadline {
+            self.poll_once(drain_deadline, &mut latencies)?;
         }
         let failures = (self.clients.len() - self.idle.len()) as u64;
         let operations = latencies.len() as u64;
@@ -130,28 +144,31 @@ impl Mix {
         Ok(Summary { answered, failures, failure: None, elapsed, operations, latencies, kept_up })
     }
 
-    fn turn(&mut self, end: Instant, latencies: &mut Latencies) -> io::Result<()> {
-        let left = end.saturating_duration_since(Instant::now()).min(Duration::from_millis(100));
-        let (clients, idle, each) = (&mut self.clients, &mut self.idle, self.plan.clients);
-        turn(&mut self.connections, left, |connection, _, stream, message| {
-            let mine = &mut clients[connection * each..][..each];
-            let at = mine.iter().position(|client| client.stream == stream);
-            let at = at.ok_or_else(|| io::Error::other("a second answer to one call"))?;
-            latencies.add(mine[at].on_answer(message)?);
-            idle.push_back(connection * each + at);
+    fn poll_once(&mut self, end: Instant, latencies: &mut Latencies) -> io::Result<()> {
+        let timeout = end.saturating_duration_since(Instant::now()).min(Duration::from_millis(100));
+        let (clients, idle, per_connection) = (&mut self.clients, &mut self.idle, self.plan.clients);
+        poll_connections(&mut self.connections, timeout, |connection, _, stream, message| {
+            let candidates = &mut clients[connection * per_connection..][..per_connection];
+            let at = candidates.iter().position(|client| client.stream == stream);
+            let at = at.ok_or_else(|| {
+                io::Error::other("received a response on a stream that has no request in flight")
+            })?;
+            latencies.add(candidates[at].on_response(message)?);
+            idle.push_back(connection * per_connection + at);
             Ok(())
         })
     }
 }
 
-/// Who has objects, and at most one call under way.
+/// A client that owns a set of objects and has at most one request in flight.
 struct Client {
     number: u64,
     random: Random,
-    /// The revision of each object; 0 is one that is not there.
+    /// The modification revision of each object, or 0 if the object does not exist.
     objects: Vec<i64>,
     stream: u32,
-    under_way: (Step, usize),
+    /// The operation and the object index of the latest request.
+    under_way: (Operation, usize),
     due: Instant,
 }
 
@@ -162,61 +179,75 @@ impl Client {
             random: Random::new(seed << 32 | number),
             objects: vec![0; OBJECTS],
             stream: 0,
-            under_way: (Step::Get, 0),
+            under_way: (Operation::Get, 0),
             due: Instant::now(),
         }
     }
 
-    fn step(&mut self, calls: &mut Calls, due: Instant) -> io::Result<()> {
-        let (step, _) = STEPS[self.random.weighted(STEPS.iter().map(|(_, weight)| *weight))];
+    fn send_random(&mut self, conn: &mut GrpcConnection, due: Instant) -> io::Result<()> {
+        let (operation, _) = OPERATIONS[self.random.weighted(OPERATIONS.iter().map(|(_, weight)| *weight))];
         let object = self.random.below(OBJECTS as u64) as usize;
-        // What is not there can only be created.
-        let step = if self.objects[object] == 0 && step == Step::Update { Step::Replace } else { step };
-        self.ask(calls, step, object, due)
+        // An object that does not exist cannot be updated, so it is created instead.
+        let operation = if self.objects[object] == 0 && operation == Operation::Update {
+            Operation::DeleteOrCreate
+        } else {
+            operation
+        };
+        self.send(conn, operation, object, due)
     }
 
-    fn ask(&mut self, calls: &mut Calls, step: Step, object: usize, due: Instant) -> io::Result<()> {
-        (self.under_way, self.due) = ((step, object), due);
+    fn send(
+        &mut self,
+        conn: &mut GrpcConnection,
+        operation: Operation,
+        object: usize,
+        due: Instant,
+    ) -> io::Result<()> {
+        (self.under_way, self.due) = ((operation, object), due);
         let (key, revision) = (format!("{PODS}{:05}/{object:02}", self.number), self.objects[object]);
         let is_unchanged =
             compare(&*key, CompareTarget::Mod, CompareResult::Equal, TargetUnion::ModRevision(revision));
-        self.stream = match step {
-            Step::Get => calls.ask(RANGE, &pb::RangeRequest { limit: 1, ..get(&*key) }.encode_to_vec())?,
-            Step::Page => {
-                let pods = pb::RangeRequest { limit: PAGE, ..range(&*key, PODS_END) };
-                calls.ask(RANGE, &pods.encode_to_vec())?
+        self.stream = match operation {
+            Operation::Get => {
+                conn.start_unary(RANGE, &pb::RangeRequest { limit: 1, ..get(&*key) }.encode_to_vec())?
             }
-            Step::Replace if revision != 0 => {
+            Operation::Page => {
+                let pods = pb::RangeRequest { limit: PAGE_LIMIT, ..range(&*key, PODS_END) };
+                conn.start_unary(RANGE, &pods.encode_to_vec())?
+            }
+            Operation::DeleteOrCreate if revision != 0 => {
                 let delete = txn([is_unchanged], [op(del(&*key))], [op(get(&*key))]);
-                calls.ask(TXN, &delete.encode_to_vec())?
+                conn.start_unary(TXN, &delete.encode_to_vec())?
             }
-            Step::Update | Step::Replace => {
+            Operation::Update | Operation::DeleteOrCreate => {
                 let len = self.random.between(OBJECT_LEN[0], OBJECT_LEN[1]) as usize;
                 let write = txn([is_unchanged], [op(put(&*key, vec![b'v'; len]))], [op(get(&*key))]);
-                calls.ask(TXN, &write.encode_to_vec())?
+                conn.start_unary(TXN, &write.encode_to_vec())?
             }
         };
         Ok(())
     }
 
-    /// How long it took, from when it was due.
-    fn on_answer(&mut self, message: &[u8]) -> io::Result<Duration> {
-        let (step, object) = self.under_way;
+    /// Checks a response, updates the object's revision, and returns the latency since the request was due.
+    fn on_response(&mut self, message: &[u8]) -> io::Result<Duration> {
+        let (operation, object) = self.under_way;
         let revision = self.objects[object];
-        let header = bytes(message, 1).and_then(|header| number(header, 3)).unwrap_or(0) as i64;
-        let is_right = match step {
-            // Field 4 of a range is the count; field 2 of a transaction says whether its guard held.
-            Step::Get => number(message, 4).unwrap_or(0) == u64::from(revision != 0),
-            Step::Page => header >= revision,
-            Step::Update | Step::Replace => number(message, 2) == Some(1),
+        let store_revision = bytes(message, 1).and_then(|header| number(header, 3)).unwrap_or(0) as i64;
+        let is_expected = match operation {
+            // Field 4 of a RangeResponse is `count`, and field 2 of a TxnResponse is `succeeded`.
+            Operation::Get => number(message, 4).unwrap_or(0) == u64::from(revision != 0),
+            Operation::Page => store_revision >= revision,
+            Operation::Update | Operation::DeleteOrCreate => number(message, 2) == Some(1),
         };
-        if !is_right {
-            return Err(io::Error::other(format!("{step:?} of an object at {revision}: a wrong answer")));
+        if !is_expected {
+            return Err(io::Error::other(format!(
+                "unexpected response to {operation:?} for an object at revision {revision}"
+            )));
         }
-        self.objects[object] = match step {
-            Step::Get | Step::Page => revision,
-            Step::Replace if revision != 0 => 0,
-            Step::Update | Step::Replace => header,
+        self.objects[object] = match operation {
+            Operation::Get | Operation::Page => revision,
+            Operation::DeleteOrCreate if revision != 0 => 0,
+            Operation::Update | Operation::DeleteOrCreate => store_revision,
         };
         self.stream = 0;
         Ok(self.due.elapsed())

@@ -1,7 +1,14 @@
-//! Who asks for more than unary calls: watchers, renewals of leases, reads of many keys, and Kubernetes' mix, as closed
-//! loops over the generator's connections.
+//! Load generators for workloads that need more than independent unary calls.
+//!
+//! - [`Watchers`] measures the delivery of watch events.
+//! - [`Renewals`] measures lease keep-alives.
+//! - [`run_reads`] measures counts and paginated lists.
+//! - [`Mix`] imitates the requests of a Kubernetes API server.
+//!
+//! All of them run on one thread, use the HTTP/2 connections of the `load` crate, and check the responses
+//! that they receive. They run as closed loops, except that the mix can also run at a fixed rate.
 
-mod calls;
+mod connection;
 mod fields;
 mod mix;
 mod reads;
@@ -9,6 +16,6 @@ mod renewals;
 mod watch;
 
 pub use mix::{Mix, MixPlan};
-pub use reads::{ReadPlan, Reads, read};
+pub use reads::{ReadKind, ReadPlan, run_reads};
 pub use renewals::{RenewalPlan, Renewals};
-pub use watch::{Audience, WatchPlan, Watchers};
+pub use watch::{WatchPlan, WatchScope, Watchers};

@@ -1,4 +1,4 @@
-//! Reads of many keys: counts of all, and lists by pages, as Kubernetes' clients do them.
+//! Range reads over many keys: counts of all keys, and paginated lists like those of Kubernetes clients.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -8,78 +8,86 @@ use kontiki_tests::harness::random::Random;
 use load::{Latencies, Summary, Target, key_bytes};
 use prost::Message;
 
-use super::calls::{Calls, turn};
+use super::connection::{GrpcConnection, poll_connections};
 use super::fields::{Value, bytes, fields, number};
 
 const PATH: &str = "/etcdserverpb.KV/Range";
-/// All keys of [`key_bytes`] are in between, and those of other scenarios behind.
+/// This range contains all keys from [`key_bytes`]. The keys that other scenarios write are outside it.
 const FIRST: &[u8] = b"0";
 const END: &[u8] = b"g";
-/// After the end of a run its last reads may take this long: etcd counts a million keys in a fifth of a second of CPU.
-const DRAIN_MAX: Duration = Duration::from_secs(60);
+/// How long a run waits after its end for the reads in flight. It is long because etcd needs 0.2 s of CPU
+/// time to count a million keys.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is read.
+/// The type of range read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reads {
-    /// The number of all keys, which is checked.
+pub enum ReadKind {
+    /// Counts all keys and checks the result.
     Count,
-    /// Pages of so many keys, each from behind the last key of the one before and at the first one's revision.
+    /// Lists all keys in pages of the given size. Each page starts after the last key of the previous page
+    /// and is read at the revision of the first page.
     Pages(u64),
 }
 
-/// A run.
+/// The parameters of a run of range reads.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadPlan {
-    /// What is read.
-    pub reads: Reads,
-    /// Keys in the store.
+    /// The type of read.
+    pub kind: ReadKind,
+    /// The number of keys in the store.
     pub keys: u64,
-    /// Over how many connections.
+    /// The number of connections.
     pub connections: usize,
-    /// Readers of each connection, with one read under way each.
+    /// The number of readers on each connection. Each has one read in flight.
     pub readers: usize,
-    /// For how long.
+    /// The duration of the run.
     pub duration: Duration,
-    /// Chooses where each list begins.
+    /// The seed for the key at which each reader starts its first list.
     pub seed: u64,
 }
 
-/// Reads until the time is over. Errors: a read that fails or is not answered in full.
-pub fn read(target: &Target, plan: &ReadPlan) -> io::Result<Summary> {
+/// Sends range reads for the planned duration and returns the measurements.
+///
+/// # Errors
+///
+/// Returns an error if a connection or a read fails, if a count is wrong, or if a page is incomplete.
+pub fn run_reads(target: &Target, plan: &ReadPlan) -> io::Result<Summary> {
     let mut connections =
-        (0..plan.connections).map(|_| Calls::open(target, PATH)).collect::<io::Result<Vec<_>>>()?;
+        (0..plan.connections).map(|_| GrpcConnection::open(target, PATH)).collect::<io::Result<Vec<_>>>()?;
     let mut random = Random::new(plan.seed);
     let mut readers = Vec::new();
-    for calls in &mut connections {
+    for conn in &mut connections {
         for _ in 0..plan.readers {
-            let mut reader = Reader::new(plan.reads, plan.keys, random.below(plan.keys));
-            reader.ask(calls)?;
+            let mut reader = Reader::new(plan.kind, plan.keys, random.below(plan.keys));
+            reader.send_next(conn)?;
             readers.push(reader);
         }
     }
     let start = Instant::now();
     let end = start + plan.duration;
     let mut latencies = Latencies::default();
-    let mut step = |end: Instant, again: bool, latencies: &mut Latencies| {
-        let left = end.saturating_duration_since(Instant::now()).min(Duration::from_millis(100));
-        turn(&mut connections, left, |connection, calls, stream, message| {
-            let mine = &mut readers[connection * plan.readers..][..plan.readers];
-            let reader = mine.iter_mut().find(|reader| reader.stream == stream);
-            let reader = reader.ok_or_else(|| io::Error::other("a second answer to one read"))?;
+    let mut poll_once = |end: Instant, repeat: bool, latencies: &mut Latencies| {
+        let timeout = end.saturating_duration_since(Instant::now()).min(Duration::from_millis(100));
+        poll_connections(&mut connections, timeout, |index, conn, stream, message| {
+            let candidates = &mut readers[index * plan.readers..][..plan.readers];
+            let reader = candidates.iter_mut().find(|reader| reader.stream == stream);
+            let reader = reader.ok_or_else(|| {
+                io::Error::other("received a response on a stream that has no read in flight")
+            })?;
             latencies.add(reader.sent.elapsed());
-            reader.on_answer(message)?;
-            if again { reader.ask(calls) } else { Ok(()) }
+            reader.on_response(message)?;
+            if repeat { reader.send_next(conn) } else { Ok(()) }
         })?;
-        Ok::<usize, io::Error>(connections.iter().map(Calls::under_way).sum())
+        Ok::<usize, io::Error>(connections.iter().map(GrpcConnection::under_way).sum())
     };
     while Instant::now() < end {
-        step(end, true, &mut latencies)?;
+        poll_once(end, true, &mut latencies)?;
     }
     let (elapsed, answered) = (start.elapsed(), latencies.len() as u64);
-    let drained = Instant::now() + DRAIN_MAX;
+    let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
     let mut failures = usize::MAX;
-    while failures > 0 && Instant::now() < drained {
-        failures = step(drained, false, &mut latencies)?;
+    while failures > 0 && Instant::now() < drain_deadline {
+        failures = poll_once(drain_deadline, false, &mut latencies)?;
     }
     let operations = latencies.len() as u64;
     Ok(Summary {
@@ -93,55 +101,60 @@ pub fn read(target: &Target, plan: &ReadPlan) -> io::Result<Summary> {
     })
 }
 
-/// One who reads again and again.
+/// A client that sends one read after another.
 struct Reader {
-    reads: Reads,
+    kind: ReadKind,
     keys: u64,
-    /// The next list page begins here.
-    from: Vec<u8>,
-    /// Of the list's first page; 0 before that.
+    /// The key at which the next page starts.
+    next_key: Vec<u8>,
+    /// The revision of the current list, or 0 until its first page has arrived.
     revision: i64,
     stream: u32,
     sent: Instant,
 }
 
 impl Reader {
-    fn new(reads: Reads, keys: u64, first: u64) -> Reader {
-        let from = match reads {
-            Reads::Count => FIRST.to_vec(),
-            Reads::Pages(_) => key_bytes(first).to_vec(),
+    fn new(kind: ReadKind, keys: u64, first: u64) -> Reader {
+        let next_key = match kind {
+            ReadKind::Count => FIRST.to_vec(),
+            ReadKind::Pages(_) => key_bytes(first).to_vec(),
         };
-        Reader { reads, keys, from, revision: 0, stream: 0, sent: Instant::now() }
+        Reader { kind, keys, next_key, revision: 0, stream: 0, sent: Instant::now() }
     }
 
-    fn ask(&mut self, calls: &mut Calls) -> io::Result<()> {
+    fn send_next(&mut self, conn: &mut GrpcConnection) -> io::Result<()> {
         self.sent = Instant::now();
-        self.stream = calls.ask(PATH, &self.request().encode_to_vec())?;
+        self.stream = conn.start_unary(PATH, &self.request().encode_to_vec())?;
         Ok(())
     }
 
     fn request(&self) -> pb::RangeRequest {
-        let range =
-            pb::RangeRequest { key: self.from.clone().into(), range_end: END.into(), ..Default::default() };
-        match self.reads {
-            Reads::Count => pb::RangeRequest { count_only: true, ..range },
-            Reads::Pages(limit) => pb::RangeRequest { limit: limit as i64, revision: self.revision, ..range },
+        let range = pb::RangeRequest {
+            key: self.next_key.clone().into(),
+            range_end: END.into(),
+            ..Default::default()
+        };
+        match self.kind {
+            ReadKind::Count => pb::RangeRequest { count_only: true, ..range },
+            ReadKind::Pages(limit) => {
+                pb::RangeRequest { limit: limit as i64, revision: self.revision, ..range }
+            }
         }
     }
 
-    /// Takes an answer and goes on behind it. Errors: it is not whole.
-    fn on_answer(&mut self, message: &[u8]) -> io::Result<()> {
-        let wrong = |text: String| Err(io::Error::other(format!("{:?}: {text}", self.reads)));
-        let limit = match self.reads {
-            Reads::Count => {
+    /// Checks a response and advances to the next page, or to a new list after the last page.
+    fn on_response(&mut self, message: &[u8]) -> io::Result<()> {
+        let fail = |text: String| Err(io::Error::other(format!("{:?}: {text}", self.kind)));
+        let limit = match self.kind {
+            ReadKind::Count => {
                 let count = number(message, 4).unwrap_or(0);
                 return if count == self.keys {
                     Ok(())
                 } else {
-                    wrong(format!("{count} keys of {}", self.keys))
+                    fail(format!("the server counted {count} keys instead of {}", self.keys))
                 };
             }
-            Reads::Pages(limit) => limit,
+            ReadKind::Pages(limit) => limit,
         };
         let (mut kvs, mut last) = (0, &[][..]);
         for (field, value) in fields(message) {
@@ -151,16 +164,16 @@ impl Reader {
         }
         let more = number(message, 3).is_some_and(|more| more != 0);
         if more && kvs < limit {
-            return wrong(format!("a page of {kvs}"));
+            return fail(format!("a page that is not the last has only {kvs} keys"));
         }
         if more {
             let header = bytes(message, 1).unwrap_or_default();
             if self.revision == 0 {
                 self.revision = number(header, 3).unwrap_or(0) as i64;
             }
-            self.from = [bytes(last, 1).unwrap_or_default(), &[0]].concat();
+            self.next_key = [bytes(last, 1).unwrap_or_default(), &[0]].concat();
         } else {
-            (self.from, self.revision) = (FIRST.to_vec(), 0);
+            (self.next_key, self.revision) = (FIRST.to_vec(), 0);
         }
         Ok(())
     }
@@ -181,22 +194,25 @@ mod tests {
     }
 
     #[test]
-    fn a_list_goes_on_behind_its_last_key() {
-        let mut reader = Reader::new(Reads::Pages(2), 3, 0);
+    fn next_page_starts_after_the_last_key_at_the_same_revision() {
+        let mut reader = Reader::new(ReadKind::Pages(2), 3, 0);
         assert_eq!((&reader.request().key[..], reader.request().limit), (&key_bytes(0)[..], 2));
-        reader.on_answer(&page(&["a", "b"], true)).unwrap();
+        reader.on_response(&page(&["a", "b"], true)).unwrap();
         assert_eq!((&reader.request().key[..], reader.request().revision), (&b"b\0"[..], 9));
-        reader.on_answer(&page(&["c"], false)).unwrap();
+        reader.on_response(&page(&["c"], false)).unwrap();
         assert_eq!((&reader.request().key[..], reader.request().revision), (FIRST, 0));
-        assert!(reader.on_answer(&page(&["c"], true)).is_err(), "half a page");
+        assert!(
+            reader.on_response(&page(&["c"], true)).is_err(),
+            "a short page with `more` set must be rejected"
+        );
     }
 
     #[test]
-    fn a_count_is_checked() {
-        let mut reader = Reader::new(Reads::Count, 3, 1);
+    fn wrong_count_is_an_error() {
+        let mut reader = Reader::new(ReadKind::Count, 3, 1);
         assert!(reader.request().count_only);
-        reader.on_answer(&page(&[], false)).unwrap();
+        reader.on_response(&page(&[], false)).unwrap();
         reader.keys = 4;
-        assert!(reader.on_answer(&page(&[], false)).is_err());
+        assert!(reader.on_response(&page(&[], false)).is_err());
     }
 }

@@ -1,5 +1,8 @@
-//! Watchers and puts that they are told of: as many puts are always under way, each until every watcher that it concerns
-//! has its event. So events a second are events that were delivered, and no server is ahead of its own watchers.
+//! Watch event delivery.
+//!
+//! A fixed number of puts is in flight, and a put counts as in flight until every watcher of its key has
+//! received the event. The measured rate is therefore the rate of delivered events, and a server cannot
+//! improve it by letting its watchers fall behind.
 
 use std::collections::VecDeque;
 use std::io;
@@ -9,50 +12,51 @@ use kontiki_tests::harness::proto::etcdserverpb as pb;
 use load::{Caller, DRAIN_MAX, KEY_LEN, Latencies, Method, Summary, Target, Unary, Workload, wait};
 use prost::Message;
 
-use super::calls::{Calls, turn};
+use super::connection::{GrpcConnection, poll_connections};
 use super::fields::{Value, fields};
 
 const PATH: &str = "/etcdserverpb.Watch/Watch";
 const KEY_PREFIX: &str = "watch/";
-/// What stands behind all keys with that prefix.
+/// The end of the range of keys that start with [`KEY_PREFIX`].
 const KEY_END: &str = "watch0";
-/// Keys that are written when every watcher sees all.
+/// The number of keys that are written when all watchers watch the whole prefix.
 const SHARED_KEYS: u64 = 1000;
-/// How long all watchers may take to be there.
-const CREATED_WITHIN: Duration = Duration::from_secs(30);
+/// How long the creation of all watchers may take.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What each watcher watches.
+/// The keys that each watcher watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Audience {
-    /// All keys below one prefix: a put has as many events as there are watchers.
-    All,
-    /// A key of its own: a put has one event.
-    One,
+pub enum WatchScope {
+    /// Every watcher watches the same prefix, so each put causes one event per watcher.
+    SharedPrefix,
+    /// Every watcher watches a key of its own, so each put causes one event.
+    OwnKey,
 }
 
-/// A run.
+/// The parameters of a run of watch events.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchPlan {
-    /// How many watchers, on as many streams as there are connections.
+    /// The total number of watchers.
     pub watchers: usize,
-    /// Connections of watchers; the puts have one of their own.
+    /// The number of connections for watchers, each with one watch stream. The puts use an additional
+    /// connection.
     pub connections: usize,
-    /// What each watches.
-    pub audience: Audience,
-    /// Puts under way.
+    /// The keys that each watcher watches.
+    pub scope: WatchScope,
+    /// The number of puts in flight.
     pub puts: usize,
-    /// Bytes of a value.
+    /// The size of each value in bytes.
     pub value_len: usize,
-    /// For how long.
+    /// The duration of the run.
     pub duration: Duration,
 }
 
-/// Watchers that are there, and nothing put yet.
+/// A run whose watchers have been created and that has not sent any puts yet.
 pub struct Watchers {
     plan: WatchPlan,
-    streams: Vec<Calls>,
+    streams: Vec<GrpcConnection>,
     puts: Unary,
-    told: Told,
+    deliveries: Deliveries,
     sent: u64,
 }
 
@@ -63,115 +67,131 @@ impl std::fmt::Debug for Watchers {
 }
 
 impl Watchers {
-    /// Creates them all and waits until the server says that they are there.
+    /// Creates the watchers and waits until the server has confirmed all of them.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a connection fails, if the server cancels a watcher, or if the creation takes more
+    /// than 30 seconds.
     pub fn open(target: &Target, plan: &WatchPlan) -> io::Result<Watchers> {
-        let mut streams =
-            (0..plan.connections).map(|_| Calls::open(target, PATH)).collect::<io::Result<Vec<_>>>()?;
-        for calls in &mut streams {
-            calls.begin();
+        let mut streams = (0..plan.connections)
+            .map(|_| GrpcConnection::open(target, PATH))
+            .collect::<io::Result<Vec<_>>>()?;
+        for conn in &mut streams {
+            conn.start_stream();
         }
         let mut created = 0;
-        let mut asked = 0;
-        let deadline = Instant::now() + CREATED_WITHIN;
+        let mut requested = 0;
+        let deadline = Instant::now() + CREATE_TIMEOUT;
         while created < plan.watchers {
-            // One batch at a time: what a stream may send before it is told more is bounded.
-            while asked < plan.watchers.min(created + BATCH) {
-                streams[asked % plan.connections].say(1, &create(plan.audience, asked as u64))?;
-                asked += 1;
+            // Watchers are created in batches so that the requests fit into the flow-control windows.
+            while requested < plan.watchers.min(created + CREATE_BATCH) {
+                streams[requested % plan.connections]
+                    .send_message(1, &create(plan.scope, requested as u64))?;
+                requested += 1;
             }
-            turn(&mut streams, Duration::from_millis(100), |_, _, _, message| {
-                created += usize::from(Response::read(message)?.created);
+            poll_connections(&mut streams, Duration::from_millis(100), |_, _, _, message| {
+                created += usize::from(Response::parse(message)?.created);
                 Ok(())
             })?;
             if Instant::now() > deadline {
-                return Err(io::Error::other(format!("{created} watchers after {CREATED_WITHIN:?}")));
+                return Err(io::Error::other(format!(
+                    "only {created} watchers were created within {CREATE_TIMEOUT:?}"
+                )));
             }
         }
         let workload = Workload { method: Method::Put, prefix: "", keys: 0, value_len: plan.value_len };
         let puts = Unary::open(target, &workload)?;
-        Ok(Watchers { plan: *plan, streams, puts, told: Told::new(plan), sent: 0 })
+        Ok(Watchers { plan: *plan, streams, puts, deliveries: Deliveries::new(plan), sent: 0 })
     }
 
-    /// Puts until the time is over, and waits for the last events.
+    /// Sends puts for the planned duration, waits for the remaining events, and returns the measurements. An
+    /// operation is one event, and the latency is the time from a put to its last event.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a connection fails, if the server cancels a watcher, or if an unexpected event
+    /// arrives.
     pub fn run(mut self) -> io::Result<Summary> {
         let start = Instant::now();
         let end = start + self.plan.duration;
         while Instant::now() < end {
-            while self.told.waiting.len() < self.plan.puts && self.puts.has_room() {
+            while self.deliveries.waiting.len() < self.plan.puts && self.puts.has_room() {
                 self.put();
             }
-            self.turn(end)?;
+            self.poll_once(end)?;
         }
-        let (elapsed, answered) = (start.elapsed(), self.told.events);
-        let drained = Instant::now() + DRAIN_MAX;
-        while !self.told.waiting.is_empty() && Instant::now() < drained {
-            self.turn(drained)?;
+        let (elapsed, answered) = (start.elapsed(), self.deliveries.events);
+        let drain_deadline = Instant::now() + DRAIN_MAX;
+        while !self.deliveries.waiting.is_empty() && Instant::now() < drain_deadline {
+            self.poll_once(drain_deadline)?;
         }
         let (failures, failure) = self.puts.failures();
         Ok(Summary {
             answered,
-            failures: failures + self.told.waiting.len() as u64,
+            failures: failures + self.deliveries.waiting.len() as u64,
             failure: failure.map(str::to_owned),
             elapsed,
-            operations: self.told.events,
-            latencies: self.told.latencies,
+            operations: self.deliveries.events,
+            latencies: self.deliveries.latencies,
             kept_up: true,
         })
     }
 
     fn put(&mut self) {
-        let keys = match self.plan.audience {
-            Audience::All => SHARED_KEYS,
-            Audience::One => self.plan.watchers as u64,
+        let keys = match self.plan.scope {
+            WatchScope::SharedPrefix => SHARED_KEYS,
+            WatchScope::OwnKey => self.plan.watchers as u64,
         };
         let now = Instant::now();
         self.puts.request_key(&key(self.sent % keys), now);
-        self.told.waiting.push_back(Put { sent: now, events: 0 });
+        self.deliveries.waiting.push_back(PendingPut { sent: now, events: 0 });
         self.sent += 1;
     }
 
-    /// Sends, and takes what came.
-    fn turn(&mut self, end: Instant) -> io::Result<()> {
-        let left = end.saturating_duration_since(Instant::now()).min(Duration::from_millis(100));
-        // Answers of puts bring nothing to do: whoever waits, waits for events.
+    /// Flushes the queued puts and processes the available responses and events.
+    fn poll_once(&mut self, end: Instant) -> io::Result<()> {
+        let timeout = end.saturating_duration_since(Instant::now()).min(Duration::from_millis(100));
+        // Only events complete a put, so the put connection is polled without waiting.
         wait(std::iter::once(self.puts.socket()), Duration::ZERO)?;
         self.puts.receive(&mut |_| {})?;
-        let (told, connections) = (&mut self.told, self.plan.connections);
-        turn(&mut self.streams, left, |connection, _, _, message| {
-            let response = Response::read(message)?;
-            // Watchers were created in turn, and a server counts those of a stream from 0.
+        let (deliveries, connections) = (&mut self.deliveries, self.plan.connections);
+        poll_connections(&mut self.streams, timeout, |connection, _, _, message| {
+            let response = Response::parse(message)?;
+            // Watchers were assigned to the connections round-robin, and the server numbers the watchers of
+            // each stream from 0.
             let watcher = response.watcher as usize * connections + connection;
-            (0..response.events).try_for_each(|_| told.on_event(watcher))
+            (0..response.events).try_for_each(|_| deliveries.on_event(watcher))
         })
     }
 }
 
-/// Watchers asked for at once, over all streams.
-const BATCH: usize = 1000;
+/// The maximum number of unconfirmed create requests, over all streams.
+const CREATE_BATCH: usize = 1000;
 
-/// Which puts are told.
-struct Told {
-    /// Events that each watcher has.
-    of: Vec<u64>,
-    audience: Audience,
-    /// Puts without all their events, oldest first.
-    waiting: VecDeque<Put>,
-    /// The put of `waiting[0]`.
+/// Tracks which puts have been delivered to all of their watchers.
+struct Deliveries {
+    /// The number of events that each watcher has received.
+    event_counts: Vec<u64>,
+    scope: WatchScope,
+    /// The puts from the oldest incompletely delivered one onwards.
+    waiting: VecDeque<PendingPut>,
+    /// The sequence number of the put at the front of `waiting`.
     first: u64,
     events: u64,
     latencies: Latencies,
 }
 
-struct Put {
+struct PendingPut {
     sent: Instant,
     events: usize,
 }
 
-impl Told {
-    fn new(plan: &WatchPlan) -> Told {
-        Told {
-            of: vec![0; plan.watchers],
-            audience: plan.audience,
+impl Deliveries {
+    fn new(plan: &WatchPlan) -> Deliveries {
+        Deliveries {
+            event_counts: vec![0; plan.watchers],
+            scope: plan.scope,
             waiting: VecDeque::new(),
             first: 0,
             events: 0,
@@ -179,16 +199,18 @@ impl Told {
         }
     }
 
-    /// A watcher has one event more. Which put that was follows from how many it has: the puts go round the keys in order.
-    /// Errors: an event that no put can have caused.
+    /// Records an event for `watcher`. Puts cycle through the keys in order, so the watcher's event count
+    /// identifies the put. Fails if no put in flight can have caused the event.
     fn on_event(&mut self, watcher: usize) -> io::Result<()> {
-        let unknown = || io::Error::other(format!("watcher {watcher} was told of a put that was not sent"));
-        let (watchers, of) = (self.of.len() as u64, self.of.get_mut(watcher).ok_or_else(unknown)?);
-        let (put, needed) = match self.audience {
-            Audience::All => (*of, watchers as usize),
-            Audience::One => (*of * watchers + watcher as u64, 1),
+        let unknown =
+            || io::Error::other(format!("watcher {watcher} received an event that matches no put in flight"));
+        let (watchers, event_count) =
+            (self.event_counts.len() as u64, self.event_counts.get_mut(watcher).ok_or_else(unknown)?);
+        let (put, needed) = match self.scope {
+            WatchScope::SharedPrefix => (*event_count, watchers as usize),
+            WatchScope::OwnKey => (*event_count * watchers + watcher as u64, 1),
         };
-        *of += 1;
+        *event_count += 1;
         let slot = put.checked_sub(self.first).ok_or_else(unknown)?;
         let waiting = self.waiting.get_mut(slot as usize).ok_or_else(unknown)?;
         waiting.events += 1;
@@ -204,7 +226,7 @@ impl Told {
     }
 }
 
-/// What counts of a response.
+/// The fields of a WatchResponse that the benchmark needs.
 struct Response {
     watcher: u64,
     created: bool,
@@ -212,8 +234,8 @@ struct Response {
 }
 
 impl Response {
-    /// Errors: a watcher that the server cancelled.
-    fn read(message: &[u8]) -> io::Result<Response> {
+    /// Parses a response. Fails if it reports that the watcher was canceled.
+    fn parse(message: &[u8]) -> io::Result<Response> {
         let mut response = Response { watcher: 0, created: false, events: 0 };
         for (field, value) in fields(message) {
             match (field, value) {
@@ -221,7 +243,7 @@ impl Response {
                 (3, Value::Number(created)) => response.created = created != 0,
                 (4, Value::Number(1)) => {
                     let text = pb::WatchResponse::decode(message).map(|response| response.cancel_reason);
-                    return Err(io::Error::other(format!("a watcher was cancelled: {text:?}")));
+                    return Err(io::Error::other(format!("the server canceled a watcher: {text:?}")));
                 }
                 (11, Value::Bytes(_)) => response.events += 1,
                 _ => {}
@@ -233,15 +255,17 @@ impl Response {
 
 fn key(number: u64) -> [u8; KEY_LEN] {
     let text = format!("{KEY_PREFIX}{number:0width$}", width = KEY_LEN - KEY_PREFIX.len());
-    text.into_bytes().try_into().expect("a number below 10^10")
+    text.into_bytes().try_into().expect("the key number has at most 10 digits")
 }
 
-fn create(audience: Audience, watcher: u64) -> Vec<u8> {
-    let create = match audience {
-        Audience::All => {
+fn create(scope: WatchScope, watcher: u64) -> Vec<u8> {
+    let create = match scope {
+        WatchScope::SharedPrefix => {
             pb::WatchCreateRequest { key: KEY_PREFIX.into(), range_end: KEY_END.into(), ..Default::default() }
         }
-        Audience::One => pb::WatchCreateRequest { key: key(watcher).to_vec().into(), ..Default::default() },
+        WatchScope::OwnKey => {
+            pb::WatchCreateRequest { key: key(watcher).to_vec().into(), ..Default::default() }
+        }
     };
     let union = pb::watch_request::RequestUnion::CreateRequest(create);
     pb::WatchRequest { request_union: Some(union) }.encode_to_vec()
@@ -251,44 +275,44 @@ fn create(audience: Audience, watcher: u64) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn told(audience: Audience, puts: usize) -> Told {
+    fn deliveries(scope: WatchScope, puts: usize) -> Deliveries {
         let plan =
-            WatchPlan { watchers: 3, connections: 1, audience, puts, value_len: 0, duration: Duration::ZERO };
-        let mut told = Told::new(&plan);
-        told.waiting.extend((0..puts).map(|_| Put { sent: Instant::now(), events: 0 }));
-        told
+            WatchPlan { watchers: 3, connections: 1, scope, puts, value_len: 0, duration: Duration::ZERO };
+        let mut deliveries = Deliveries::new(&plan);
+        deliveries.waiting.extend((0..puts).map(|_| PendingPut { sent: Instant::now(), events: 0 }));
+        deliveries
     }
 
     #[test]
-    fn a_put_is_told_when_all_watchers_have_it() {
-        let mut told = told(Audience::All, 2);
+    fn put_on_a_shared_prefix_completes_when_all_watchers_have_its_event() {
+        let mut deliveries = deliveries(WatchScope::SharedPrefix, 2);
         for (watcher, waiting) in [(0, 2), (0, 2), (1, 2), (2, 1), (2, 1), (1, 0)] {
-            told.on_event(watcher).unwrap();
-            assert_eq!(told.waiting.len(), waiting, "after watcher {watcher}");
+            deliveries.on_event(watcher).unwrap();
+            assert_eq!(deliveries.waiting.len(), waiting, "after watcher {watcher}");
         }
-        assert_eq!((told.events, told.latencies.len()), (6, 2));
-        assert!(told.on_event(0).is_err());
+        assert_eq!((deliveries.events, deliveries.latencies.len()), (6, 2));
+        assert!(deliveries.on_event(0).is_err());
     }
 
     #[test]
-    fn a_put_to_a_key_of_one_watcher_is_told_by_that_one() {
-        let mut told = told(Audience::One, 4);
-        // The fourth put is the second to the first watcher's key.
+    fn put_on_a_single_watched_key_completes_with_one_event() {
+        let mut deliveries = deliveries(WatchScope::OwnKey, 4);
+        // The fourth put is the second one to the key of watcher 0.
         for (watcher, waiting) in [(2, 4), (0, 3), (0, 3), (1, 0)] {
-            told.on_event(watcher).unwrap();
-            assert_eq!(told.waiting.len(), waiting, "after watcher {watcher}");
+            deliveries.on_event(watcher).unwrap();
+            assert_eq!(deliveries.waiting.len(), waiting, "after watcher {watcher}");
         }
-        assert_eq!(told.latencies.len(), 4);
+        assert_eq!(deliveries.latencies.len(), 4);
     }
 
     #[test]
-    fn responses_are_read() {
+    fn watch_response_is_parsed_and_cancellation_is_an_error() {
         let event =
             pb::WatchResponse { watch_id: 5, events: vec![Default::default(); 2], ..Default::default() };
-        let response = Response::read(&event.encode_to_vec()).unwrap();
+        let response = Response::parse(&event.encode_to_vec()).unwrap();
         assert_eq!((response.watcher, response.created, response.events), (5, false, 2));
         let cancelled = pb::WatchResponse { canceled: true, ..Default::default() };
-        assert!(Response::read(&cancelled.encode_to_vec()).is_err());
+        assert!(Response::parse(&cancelled.encode_to_vec()).is_err());
         assert_eq!(&key(42), b"watch/0000000042");
     }
 }

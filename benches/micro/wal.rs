@@ -1,0 +1,44 @@
+//! WAL group commit: entries of 300 bytes are packed into blocks, on a disk that completes every write
+//! immediately.
+
+use bytes::Bytes;
+use criterion::{BatchSize, Criterion, Throughput};
+use engine::disk::Output;
+use engine::disk::mem::MemDisk;
+use engine::wal::recover::Voters;
+use engine::wal::{Config, Entry, EntryId, Identity, Writer, open, recover};
+
+const IDENTITY: Identity = Identity { cluster: 1, member: 2 };
+
+/// Returns a writer for an empty WAL in memory.
+fn writer() -> Writer {
+    let mut disk = MemDisk::new();
+    let config = Config { ahead_bytes_min: 4 << 20, ..Config::default() };
+    let fresh = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single)
+        .expect("an empty disk can be recovered");
+    open(&mut disk, &fresh, config, 1 << 40).expect("an in-memory disk does not fail")
+}
+
+/// Encodes `entries` into checksummed blocks and completes their writes without performing them.
+fn push(writer: &mut Writer, position: u64, entries: &[Entry]) {
+    writer.push_entries(position, entries);
+    while let Some((token, _)) = writer.poll(true) {
+        writer.on_completed(token, Ok(Output::Done)).expect("the writer accepts a successful write");
+    }
+    assert_eq!(writer.durable(), position);
+}
+
+/// Measures batches of 1 and 100 entries. The time is per batch, and the reported throughput is in entries.
+pub fn group_commit(c: &mut Criterion) {
+    let mut group = c.benchmark_group("wal");
+    for count in [1_u64, 100] {
+        let data = Bytes::from(vec![b'e'; 300]);
+        let entries: Vec<Entry> =
+            (1..=count).map(|index| Entry { term: 1, index, kind: 0, data: data.clone() }).collect();
+        group.throughput(Throughput::Elements(count));
+        group.bench_function(format!("{count} entries of 300 bytes"), |b| {
+            b.iter_batched_ref(writer, |writer| push(writer, 1, &entries), BatchSize::PerIteration)
+        });
+    }
+    group.finish();
+}

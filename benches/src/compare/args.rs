@@ -1,0 +1,262 @@
+//! The command line of `compare`, and its translation into contenders, options and reports.
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::builder::RangedU64ValueParser;
+use clap::{Parser, ValueEnum};
+use kontiki_tests::harness::scratch::workspace;
+use kontiki_tests::harness::server::Binary;
+
+use super::Part;
+use super::contender::{BASELINE, Contender, ETCD, ETCD_36, KONTIKI, NO_FSYNC, TWO_EXECUTORS};
+use super::scenario::Options;
+
+const AFTER_HELP: &str = "\
+Examples:
+  cargo xtask bench --quick --no-report
+  cargo xtask bench --part throughput --against etcd,redis --only 'put 10x100' --exact
+
+Data directories are created in $KONTIKI_TEST_DIR, or in target/tmp if that is not set. Choose a
+directory on the disk that you want to measure. Restarts use a cold page cache only when run as root.";
+
+/// Benchmarks Kontiki, etcd and other stores in alternating rounds, and writes reports to benches/results.
+#[derive(Debug, Parser)]
+#[command(name = "compare", bin_name = "cargo xtask bench", after_help = AFTER_HELP)]
+pub struct Args {
+    /// Run only this part; can be repeated (default: all parts except soak)
+    #[arg(long = "part", value_name = "PART", value_delimiter = ',')]
+    parts: Vec<Part>,
+
+    /// Run only scenarios whose name contains this text; can be repeated
+    #[arg(long, value_name = "TEXT")]
+    only: Vec<String>,
+
+    /// Make --only match whole scenario names
+    #[arg(long, requires = "only")]
+    exact: bool,
+
+    /// Compare with only these servers (default: all that are installed)
+    #[arg(long, value_name = "SERVER", value_delimiter = ',', group = "servers")]
+    against: Vec<OtherServer>,
+
+    /// Compare only with etcd 3.7; short for --against etcd
+    #[arg(long, alias = "alone", group = "servers")]
+    etcd_only: bool,
+
+    /// Run no servers other than Kontiki and the baseline
+    #[arg(long, alias = "unrivalled", group = "servers")]
+    kontiki_only: bool,
+
+    /// Kontiki binary to measure (default: $KONTIKI_BIN, or the newest build in target)
+    #[arg(long, value_name = "PATH")]
+    subject: Option<PathBuf>,
+
+    /// Another Kontiki binary to run in the same rounds, such as a build of an older commit
+    #[arg(long, value_name = "PATH")]
+    baseline: Option<PathBuf>,
+
+    /// etcd 3.7 binary (default: etcd in $ETCD37_DIR or in tests/borrowed/bin/etcd37)
+    #[arg(long, value_name = "PATH")]
+    reference: Option<PathBuf>,
+
+    /// Use small defaults for a short trial run
+    #[arg(long)]
+    quick: bool,
+
+    /// Number of rounds (default: 5, or 1 with --quick)
+    #[arg(long, value_name = "N", value_parser = positive::<usize>())]
+    rounds: Option<usize>,
+
+    /// Number of rounds of the idle part (default: the value of --rounds)
+    #[arg(long, value_name = "N", value_parser = positive::<usize>())]
+    idle_rounds: Option<usize>,
+
+    /// Duration of each scenario in seconds (default: 5, or 2 with --quick)
+    #[arg(long, value_name = "N", value_parser = positive::<u64>())]
+    seconds: Option<u64>,
+
+    /// Number of keys in the store (default: 1000000, or 20000 with --quick)
+    #[arg(long, value_name = "N", value_parser = positive::<u64>())]
+    keys: Option<u64>,
+
+    /// Puts that the restart part sends before kill -9; the default writes 64 MiB of WAL
+    #[arg(long, alias = "tail", value_name = "N", default_value_t = 200_000)]
+    puts_before_kill: u64,
+
+    /// Megabytes that the cluster part writes while a follower is down (default: 1000, or 20 with --quick)
+    #[arg(long, alias = "missed", value_name = "N")]
+    catch_up_mb: Option<u64>,
+
+    /// Duration of the soak part in minutes
+    #[arg(long, alias = "minutes", value_name = "N", default_value_t = 30)]
+    soak_minutes: u64,
+
+    /// Write one combined report with this name instead of one report per part
+    #[arg(long, value_name = "NAME")]
+    label: Option<String>,
+
+    /// Print the measurements but write no report
+    #[arg(long)]
+    pub no_report: bool,
+}
+
+/// A server with which Kontiki can be compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum OtherServer {
+    /// etcd 3.7
+    Etcd,
+    /// etcd 3.7 with --unsafe-no-fsync
+    EtcdNoFsync,
+    /// etcd 3.6
+    #[value(name = "etcd-3.6")]
+    Etcd36,
+    /// Redis with appendfsync always
+    Redis,
+    /// A standalone ZooKeeper server
+    Zookeeper,
+    /// Kontiki with --kontiki-executors=2
+    TwoExecutors,
+}
+
+fn positive<T: TryFrom<u64>>() -> RangedU64ValueParser<T> {
+    RangedU64ValueParser::new().range(1..)
+}
+
+impl Args {
+    /// Returns the options of the run, with defaults for those that were not given.
+    pub fn options(&self) -> Options {
+        let (rounds, seconds, keys, catch_up_mb) =
+            if self.quick { (1, 2, 20_000, 20) } else { (5, 5, 1_000_000, 1_000) };
+        let rounds = self.rounds.unwrap_or(rounds);
+        Options {
+            rounds,
+            idle_rounds: self.idle_rounds.unwrap_or(rounds),
+            duration: Duration::from_secs(self.seconds.unwrap_or(seconds)),
+            keys: self.keys.unwrap_or(keys),
+            value_len: 256,
+            puts_before_kill: self.puts_before_kill,
+            catch_up_mb: self.catch_up_mb.unwrap_or(catch_up_mb),
+            soak_minutes: self.soak_minutes,
+            only: self.only.clone(),
+            exact: self.exact,
+        }
+    }
+
+    /// Returns the name of each report to produce and the parts that it covers.
+    pub fn reports(&self) -> Vec<(String, Vec<Part>)> {
+        let mut parts = self.parts.clone();
+        if parts.is_empty() {
+            parts.extend(Part::value_variants().iter().filter(|part| **part != Part::Soak));
+        }
+        match &self.label {
+            Some(label) => vec![(label.clone(), parts)],
+            None => parts.into_iter().map(|part| (part.name(), vec![part])).collect(),
+        }
+    }
+
+    /// Returns the servers to run, starting with Kontiki. A missing optional server is skipped with a message
+    /// on standard output.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a required binary is missing. Kontiki, the baseline, etcd 3.7 (unless it is
+    /// excluded) and every server named in `--against` are required.
+    pub fn contenders(&self) -> Result<Vec<Contender>, Box<dyn Error>> {
+        let path = match &self.subject {
+            Some(path) => path.clone(),
+            None => Binary::subject()?.path,
+        };
+        let kontiki = Contender::etcd(KONTIKI, &path, "check the path given to --subject")?;
+        let mut contenders = vec![kontiki.clone()];
+        if let Some(path) = &self.baseline {
+            contenders.push(Contender::etcd(BASELINE, path, "check the path given to --baseline")?);
+        }
+        for &server in self.other_servers() {
+            match self.contender(server, &kontiki) {
+                Ok(contender) => contenders.push(contender),
+                Err(error) if server == OtherServer::Etcd || !self.against.is_empty() => return Err(error),
+                Err(error) => println!("Skipping an optional server: {error}"),
+            }
+        }
+        Ok(contenders)
+    }
+
+    fn other_servers(&self) -> &[OtherServer] {
+        if self.kontiki_only {
+            &[]
+        } else if self.etcd_only {
+            &[OtherServer::Etcd]
+        } else if self.against.is_empty() {
+            OtherServer::value_variants()
+        } else {
+            &self.against
+        }
+    }
+
+    fn contender(&self, server: OtherServer, kontiki: &Contender) -> Result<Contender, Box<dyn Error>> {
+        let remedy = "run tests/borrowed/get-etcd.sh, or set ETCD37_DIR";
+        let etcd = || Contender::etcd(ETCD, &self.etcd_path(), remedy);
+        Ok(match server {
+            OtherServer::Etcd => etcd()?,
+            OtherServer::EtcdNoFsync => etcd()?.with_flag(NO_FSYNC, "--unsafe-no-fsync"),
+            OtherServer::Etcd36 => {
+                Contender { basic_only: true, ..Contender::etcd(ETCD_36, &Binary::etcd()?.path, remedy)? }
+            }
+            OtherServer::Redis => Contender::redis()?,
+            OtherServer::Zookeeper => Contender::zookeeper()?,
+            OtherServer::TwoExecutors => kontiki.with_flag(TWO_EXECUTORS, "--kontiki-executors=2"),
+        })
+    }
+
+    fn etcd_path(&self) -> PathBuf {
+        match (&self.reference, std::env::var_os("ETCD37_DIR")) {
+            (Some(path), _) => path.clone(),
+            (None, Some(dir)) => Path::new(&dir).join("etcd"),
+            (None, None) => workspace().join("tests/borrowed/bin/etcd37/etcd"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Args {
+        Args::try_parse_from(std::iter::once("compare").chain(line.split_whitespace())).unwrap()
+    }
+
+    #[test]
+    fn each_part_has_its_own_report_unless_a_label_combines_them() {
+        let names: Vec<_> = parse("").reports().into_iter().map(|(name, _)| name).collect();
+        assert_eq!(names, ["throughput", "idle", "restart", "maintenance", "cluster", "slow-disk"]);
+        assert_eq!(
+            parse("--part throughput,idle --label overview").reports(),
+            [("overview".to_owned(), vec![Part::Throughput, Part::Idle])]
+        );
+    }
+
+    #[test]
+    fn former_option_names_are_still_accepted() {
+        let args = parse("--part work --part rest --part slow --alone --tail 1 --missed 2 --minutes 3");
+        assert_eq!(args.parts, [Part::Throughput, Part::Idle, Part::SlowDisk]);
+        assert_eq!(args.other_servers(), [OtherServer::Etcd]);
+        let options = args.options();
+        assert_eq!((options.puts_before_kill, options.catch_up_mb, options.soak_minutes), (1, 2, 3));
+        assert!(parse("--unrivalled").other_servers().is_empty());
+    }
+
+    #[test]
+    fn explicit_options_override_the_quick_defaults() {
+        let options = parse("--rounds 3 --quick").options();
+        assert_eq!((options.rounds, options.idle_rounds, options.keys), (3, 3, 20_000));
+    }
+
+    #[test]
+    fn exact_makes_only_match_whole_names() {
+        assert!(parse("--only put").options().is_selected("put 1x1"));
+        let options = parse("--only put --exact").options();
+        assert!(options.is_selected("put") && !options.is_selected("put 1x1"));
+    }
+}

@@ -1,0 +1,59 @@
+//! The `idle` part: the CPU time and memory of a server that receives no requests, first with an empty store
+//! and then with many small keys.
+
+use std::error::Error;
+use std::thread;
+use std::time::Duration;
+
+use load::{Plan, Workload};
+
+use super::contender::Contender;
+use super::counters::Counters;
+use super::restart::resident_mb;
+use super::results::Results;
+use super::scenario::Options;
+
+/// The pause after startup, in which the server finishes its initialization.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// The interval over which idle CPU time is measured.
+const IDLE_TIME: Duration = Duration::from_secs(20);
+/// The pause after the load. It is long because etcd releases memory slowly.
+const PAUSE_AFTER_LOAD: Duration = Duration::from_secs(60);
+/// With this prefix and 16 hexadecimal digits, a key has 24 bytes, similar to `/registry/leases/...`.
+const PREFIX: &str = "objects/";
+const VALUE_LEN: usize = 64;
+
+/// The names of the three measurements in reports.
+pub(super) const IDLE_CPU: &str = "idle CPU, empty store";
+pub(super) const IDLE_MEMORY: &str = "idle memory, empty store";
+pub(super) const LOADED_MEMORY: &str = "idle memory, 60 s after loading small keys";
+
+/// Starts a server and runs one round. Both measurements of the empty store are always taken, whereas the
+/// slow measurement of the filled store is taken only if it is selected.
+pub fn run_idle(
+    contender: &Contender,
+    options: &Options,
+    results: &mut Results,
+) -> Result<(), Box<dyn Error>> {
+    let running = contender.start()?;
+    let id = running.server.id();
+    thread::sleep(SETTLE_TIME);
+    let before = Counters::read(&[id])?;
+    thread::sleep(IDLE_TIME);
+    let usage = Counters::read(&[id])?.since(&before);
+    results.add_value(IDLE_CPU, "% of a core", usage.cpu_us / IDLE_TIME.as_micros() as f64 * 100.0);
+    results.add_value(IDLE_MEMORY, "MB", resident_mb(id)?);
+    if !options.is_selected(LOADED_MEMORY) {
+        return Ok(());
+    }
+
+    let plan = options.fill_plan();
+    let workload = Workload { prefix: PREFIX, value_len: VALUE_LEN, ..plan.workload };
+    let summary = running.prepare(Plan { workload, ..plan })?()?;
+    if summary.failures > 0 {
+        return Err(format!("puts failed while loading the small keys: {:?}", summary.failure).into());
+    }
+    thread::sleep(PAUSE_AFTER_LOAD);
+    results.add_value(LOADED_MEMORY, "MB", resident_mb(id)?);
+    Ok(())
+}
