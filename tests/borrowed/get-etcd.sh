@@ -1,37 +1,47 @@
 #!/usr/bin/env bash
-# Builds real etcd, etcdctl and etcdutl, the servers and tools that tests and benches compare with, through Go
-# modules: 3.6.16 (the reference) into bin/etcd36 and 3.7.2 into bin/etcd37. What is there already is kept.
-# With the argument `benchmark` also etcd's tool of that name, into bin.
-# Needs Go and a few minutes the first time.
+# Builds the etcd releases that tests and benchmarks compare with, from their Go modules.
+#
+#   get-etcd.sh [etcd36] [etcd37] [benchmark]      default: etcd36 etcd37
+#
+# etcd36 and etcd37 build etcd, etcdctl and etcdutl into bin/etcd36 and bin/etcd37. benchmark builds etcd's
+# benchmark tool into bin. Programs that already exist are kept. The first run needs Go and takes a few minutes.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 export CGO_ENABLED=0 GOFLAGS=-mod=mod
 
-build() { # DIR VERSION MODULE
-  local target="$1/$3" package="go.etcd.io/etcd/$3/v3"
-  if [ "$3" = etcd ]; then package="go.etcd.io/etcd/server/v3"; fi
-  if [ "$3" = benchmark ]; then package="go.etcd.io/etcd/v3/tools/benchmark"; fi
-  if [ -x "$target" ]; then echo "$target is there"; return; fi
-  # One module of its own per program, so that no requirement of another moves its versions.
-  local work; work=$(mktemp -d)
-  if (cd "$work" && go mod init borrowed && go get -tool "$package@$2" &&
+build() { # TARGET PACKAGE VERSION
+  local target=$1 package=$2 version=$3 work
+  if [ -x "$target" ]; then return; fi
+  command -v go >/dev/null || { echo "get-etcd.sh needs Go (https://go.dev/dl)" >&2; exit 1; }
+  echo "building $target ($version)"
+  mkdir -p "$(dirname "$target")"
+  # Each program gets its own module, so that the requirements of one cannot change the versions of another.
+  work=$(mktemp -d)
+  if (cd "$work" && go mod init borrowed && go get -tool "$package@$version" &&
       go build -trimpath -ldflags '-s -w' -o "$target.part" "$package") >"$work/log" 2>&1; then
     mv "$target.part" "$target"
     rm -rf "$work"
-    echo "$target built"
   else
     tail -n 20 "$work/log" >&2
     rm -rf "$work"
-    echo "$target: the build failed" >&2
+    echo "cannot build $target; the end of Go's output is above" >&2
     return 1
   fi
 }
 
-command -v go >/dev/null || { echo "get-etcd.sh needs Go (https://go.dev/dl)" >&2; exit 1; }
-for pair in etcd36:v3.6.16 etcd37:v3.7.2; do
-  dir="$here/bin/${pair%%:*}"
-  mkdir -p "$dir"
-  for program in etcd etcdctl etcdutl; do build "$dir" "${pair##*:}" "$program"; done
+build_release() { # DIRECTORY VERSION
+  build "$here/bin/$1/etcd" go.etcd.io/etcd/server/v3 "$2"
+  build "$here/bin/$1/etcdctl" go.etcd.io/etcd/etcdctl/v3 "$2"
+  build "$here/bin/$1/etcdutl" go.etcd.io/etcd/etcdutl/v3 "$2"
+}
+
+[ $# -gt 0 ] || set -- etcd36 etcd37
+for name in "$@"; do
+  case $name in
+    etcd36) build_release etcd36 v3.6.16 ;;
+    etcd37) build_release etcd37 v3.7.2 ;;
+    # The module of the benchmark tool was last published at this version.
+    benchmark) build "$here/bin/benchmark" go.etcd.io/etcd/v3/tools/benchmark v3.6.8 ;;
+    *) echo "usage: get-etcd.sh [etcd36] [etcd37] [benchmark]" >&2; exit 2 ;;
+  esac
 done
-# Its module was last published at this version.
-if [ "${1:-}" = benchmark ]; then build "$here/bin" v3.6.8 benchmark; fi

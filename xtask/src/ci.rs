@@ -1,143 +1,155 @@
-//! What a change must pass: the quick checks everywhere, and with Go at hand the runs against real etcd.
+//! The lists of checks behind `cargo xtask ci` and `cargo xtask nightly`.
+//!
+//! CI must finish within 30 minutes on two cores, starting from an empty cache, and its result must not depend
+//! on the speed of the machine. It therefore builds the workspace once, with one profile and one set of
+//! features, and uses fixed seeds. Checks that are slow, need a second build, or wait for real timeouts run
+//! nightly. Speed targets are not checked here at all; they belong to the benchmarks.
 
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::Instant;
 
 use crate::step::Step;
-use crate::{root, tidy};
+use crate::tidy;
 
-/// Seeds are fixed in CI: a change must not fail for what another change brought. There are as many as find what is
-/// plainly wrong while somebody waits for the verdict; `docs/internals/testing/README.md` tells of the long runs.
-const GENERATED_CALLS: &str = "3000";
+/// The server under test. `cargo test` has already built it.
+const SERVER: &str = "target/debug/kontiki";
 
-/// Beyond those of `cargo test`.
-const SEEDS: &str = "200..600";
+/// The I/O backends, as values of `--kontiki-driver`.
+const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 
-/// Runs of several members, each twice.
-const CLUSTERS: &str = "0..300";
+/// Process checks that CI runs on each I/O backend.
+const CI_EACH_BACKEND: [&str; 7] = ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "race"];
 
-/// Those whose disks have troubles of their own.
-const ROUGH: &str = "0..60";
+/// Process checks that CI runs once, on the default I/O backend.
+const CI_DEFAULT_BACKEND: [&str; 3] = ["flags", "snapshot", "no-io-uring"];
 
-/// What a server may run on; each must keep what it acknowledged.
-const DRIVERS: [&str; 2] = ["io_uring", "portable"];
+/// Process checks that CI also runs with a frontend thread.
+const CI_FRONTEND_THREAD: [&str; 5] = ["ports", "kubernetes", "hostile", "kill9", "race"];
 
-/// What depends on how disks and sockets are driven.
-const EACH_DRIVER: [&str; 11] = [
-    "strangers",
-    "starved",
-    "ports",
-    "kubernetes",
-    "hostile",
-    "kill9",
-    "copies",
-    "power",
-    "watch",
-    "race",
-    "tls",
-];
+/// Process checks that run nightly on each I/O backend.
+const NIGHTLY_EACH_BACKEND: [&str; 4] = ["foreign-peers", "resource-limits", "watch", "tls"];
 
-/// What does not, and takes longer.
-const ONE_DRIVER: [&str; 11] = [
-    "flags", "h2spec", "floods", "snapshot", "leases", "founding", "refused", "stall", "reclaim", "lists",
-    "cgroup",
-];
+/// Process checks that run nightly on the default I/O backend.
+const NIGHTLY_DEFAULT_BACKEND: [&str; 8] =
+    ["h2spec", "floods", "leases", "bootstrap", "stall", "reclaim", "lists", "cgroup"];
 
-/// What clients could notice of cores of their own.
-const MORE_CORES: [&str; 8] = ["ports", "kubernetes", "hostile", "kill9", "watch", "race", "tls", "lists"];
+/// Process checks that also run nightly with a frontend thread.
+const NIGHTLY_FRONTEND_THREAD: [&str; 3] = ["watch", "tls", "lists"];
 
-/// One of each kind, found at once: that the judge is awake. All of them take half an hour.
-const MISTAKES: &str = "AckBeforeSync,ForgetCompaction,SplitRevoke,SplitRevision,FreeVisibleVersion,ReadAtFollower,CountMinority";
+/// The faults injected into a cluster of three processes: routine operations and a failing disk.
+const CLUSTER_FAULTS: &str = "leader killed,rolling restart,member replaced,disk failing";
 
-/// The feature that has them.
-const SEEDED: &str = "kontiki-sim/seeded-bugs";
+/// One seeded bug of each kind. Finding them shows that the simulator's checkers work.
+const SEEDED_BUGS: &str = "AckBeforeSync,ForgetCompaction,SplitRevoke,SplitRevision,FreeVisibleVersion,\
+                           ReadAtFollower,CountMinority";
 
-/// What happens to three processes: what operators do every week, and what a machine does in the end.
-const FAULTS: &str = "leader killed,rolling restart,member replaced,disk failing";
+/// Runs the CI checks and stops at the first failure. With `full`, includes the checks that need Go.
+pub fn run(full: bool) -> bool {
+    let start = Instant::now();
+    let mut steps = rust_checks();
+    if full {
+        steps.extend(process_checks());
+    }
+    report("ci", start, tidy::run() && steps.iter().all(Step::run))
+}
 
-/// Runs all steps up to the first that fails.
-pub fn run(args: &[String]) -> bool {
-    if let Some(unknown) = args.iter().find(|arg| *arg != "--full") {
-        eprintln!("xtask ci: unknown argument {unknown}");
+/// Runs the nightly checks whose command line contains `filter`, or only prints them if `list` is set.
+///
+/// A failure does not stop the run, so that one night reports every problem.
+pub fn run_nightly(filter: &str, list: bool) -> bool {
+    let start = Instant::now();
+    let mut checks = nightly_checks();
+    checks.retain(|check| check.to_string().contains(filter));
+    if checks.is_empty() {
+        eprintln!(
+            "xtask: no nightly check contains {filter:?}. `cargo xtask nightly --list` shows them all."
+        );
         return false;
     }
-    let full = args.iter().any(|arg| arg == "--full") || std::env::var_os("CI").is_some();
-    let start = Instant::now();
-    let good = quick() && (!full || against_etcd());
-    println!(
-        "xtask: ci {} after {:.1} s",
-        if good { "passed" } else { "FAILED" },
-        start.elapsed().as_secs_f64()
-    );
-    good
-}
-
-/// Needs Rust and a C compiler, nothing else.
-fn quick() -> bool {
-    let all = ["--workspace", "--all-targets"];
-    tidy::run()
-        && Step::cargo("fmt", ["fmt", "--all", "--check"]).run()
-        && Step::cargo("clippy", ["clippy", "--quiet"].into_iter().chain(all))
-            .rest(&["-D".to_owned(), "warnings".to_owned()])
-            .run()
-        && Step::cargo("doc", ["doc", "--quiet", "--workspace", "--no-deps"])
-            .env("RUSTDOCFLAGS", "-D warnings")
-            .run()
-        && Step::cargo("test", ["test", "--workspace"]).run()
-        // With the tests, whose dependencies these then share: a package built alone has its own.
-        && Step::cargo("build", ["build", "--quiet", "--workspace", "--bins", "--tests"]).run()
-        && built("seeds", "sim", &["--seeds", SEEDS])
-        && built("clusters", "sim", &["--cluster", CLUSTERS])
-        && built("rough", "sim", &["--rough", ROUGH])
-        && built("faults", "sim", &["--faults"])
-        // With mistakes compiled in, which it must find; nothing else is built with them.
-        && Step::cargo("build", ["build", "--quiet", "--workspace", "--bin", "sim", "--features", SEEDED]).run()
-        && built("bugs", "sim", &["--bugs", MISTAKES])
-}
-
-/// Runs one of our programs as the build left it.
-fn built(name: &'static str, program: &str, args: &[&str]) -> bool {
-    let program = root().join("target/debug").join(program).display().to_string();
-    Step::new(name, &program, args.iter().copied()).run()
-}
-
-/// Runs a check of the server as a process.
-fn process(check: &'static str, more: &[&str]) -> bool {
-    built(check, "process", &[&[check], more].concat())
-}
-
-/// Needs Go, for real etcd and for the Go client.
-fn against_etcd() -> bool {
-    let etcd = root().join("tests/borrowed/bin/etcd36/etcd").display().to_string();
-    let ready = Step::new("get etcd", "bash", ["tests/borrowed/get-etcd.sh"]).run()
-        && Step::new("get h2spec", "bash", ["tests/borrowed/get-h2spec.sh"]).run()
-        // The judge is judged first: etcd must equal etcd.
-        && built("diff", "differential", &["cases", "--subject", &etcd]);
-    if !ready || !serves() {
-        return ready;
+    if list {
+        checks.iter().for_each(|check| println!("{check}"));
+        return true;
     }
-    built("diff", "differential", &["cases"])
-        && built("diff", "differential", &["generated", "--cases", GENERATED_CALLS])
-        && ONE_DRIVER.into_iter().all(|check| process(check, &[]))
-        && DRIVERS.into_iter().all(|driver| {
-            EACH_DRIVER.into_iter().all(|check| process(check, &["--driver", driver]))
-                && process("cluster", &["--only", FAULTS, "--driver", driver])
-        })
-        && MORE_CORES.into_iter().all(|check| process(check, &["--cores", "2"]))
-        // Those of other languages need package managers and what they fetch: tests/README.md.
-        && Step::new("clients", "bash", ["tests/clients/run.sh", "target/debug/kontiki", "go", "etcdctl"]).run()
-        && Step::new("etcd-common", "bash", ["tests/borrowed/etcd-common/run.sh", "target/debug/kontiki"])
-            .run()
+    let setup =
+        [build_programs(), script("borrowed/get-etcd.sh", &[]), script("borrowed/get-h2spec.sh", &[])];
+    if !setup.iter().all(Step::run) {
+        return report("nightly", start, false);
+    }
+    checks.retain(|check| !check.run());
+    checks.iter().for_each(|check| println!("xtask: FAILED: {check}"));
+    report("nightly", start, checks.is_empty())
 }
 
-/// Whether the program built here is a server yet.
-fn serves() -> bool {
-    let program: PathBuf = root().join("target/debug/kontiki");
-    let output = Command::new(&program).arg("--version").output();
-    let known = output.is_ok_and(|output| output.stdout.starts_with(b"etcd Version: "));
-    if !known {
-        println!("xtask: {} is no server yet; the runs that need one are left out", program.display());
+/// Returns the checks that need only Rust and a C compiler.
+fn rust_checks() -> Vec<Step> {
+    vec![
+        Step::cargo(["fmt", "--all", "--check"]),
+        Step::cargo(["clippy", "--quiet", "--workspace", "--all-targets", "--all-features"])
+            .args(["--", "-D", "warnings"]),
+        Step::cargo(["doc", "--quiet", "--workspace", "--no-deps", "--all-features"])
+            .env("RUSTDOCFLAGS", "-D warnings"),
+        Step::cargo(["test", "--workspace"]),
+        build_programs(),
+        built("sim", &["--seeds", "200..600"]),
+        built("sim", &["--cluster", "0..300"]),
+        built("sim", &["--disk-faults", "0..60"]),
+        built("sim", &["--faults"]),
+    ]
+}
+
+/// Returns the CI checks that start the server as a process. They need Go to build etcd.
+fn process_checks() -> Vec<Step> {
+    let mut steps = vec![
+        script("borrowed/get-etcd.sh", &["etcd36"]),
+        built("differential", &["cases"]),
+        built("differential", &["generated", "--cases", "3000"]),
+    ];
+    steps.extend(process_matrix(&CI_DEFAULT_BACKEND, &CI_EACH_BACKEND, &CI_FRONTEND_THREAD));
+    steps
+}
+
+fn nightly_checks() -> Vec<Step> {
+    // Comparing etcd with itself shows that the differential test reports no false differences.
+    let mut steps = vec![built("differential", &["cases", "--subject", "tests/borrowed/bin/etcd36/etcd"])];
+    steps.extend(process_matrix(&NIGHTLY_DEFAULT_BACKEND, &NIGHTLY_EACH_BACKEND, &NIGHTLY_FRONTEND_THREAD));
+    steps
+        .extend(BACKENDS.map(|backend| process(&["cluster", "--only", CLUSTER_FAULTS, "--driver", backend])));
+    steps.push(script("clients/run.sh", &[SERVER, "go", "etcdctl"]));
+    steps.push(script("borrowed/etcd-common/run.sh", &[SERVER]));
+    let simulator = ["run", "--quiet", "--package", "kontiki-sim", "--features", "seeded-bugs", "--"];
+    steps.push(Step::cargo(simulator).args(["--bugs", SEEDED_BUGS]));
+    steps
+}
+
+/// Returns a step for each process check in each configuration in which it runs.
+fn process_matrix(default_backend: &[&str], each_backend: &[&str], frontend_thread: &[&str]) -> Vec<Step> {
+    let mut steps: Vec<Step> = default_backend.iter().map(|check| process(&[check])).collect();
+    for backend in BACKENDS {
+        steps.extend(each_backend.iter().map(|check| process(&[check, "--driver", backend])));
     }
-    known
+    steps.extend(frontend_thread.iter().map(|check| process(&[check, "--cores", "2"])));
+    steps
+}
+
+/// Builds the server and the test programs. `--tests` makes cargo select the same features as `cargo test`
+/// does, so that no dependency is compiled twice.
+fn build_programs() -> Step {
+    Step::cargo(["build", "--quiet", "--workspace", "--bins", "--tests"])
+}
+
+fn built(program: &str, args: &[&str]) -> Step {
+    Step::new(&format!("target/debug/{program}"), args.iter().copied())
+}
+
+fn process(args: &[&str]) -> Step {
+    built("process", args)
+}
+
+fn script(path: &str, args: &[&str]) -> Step {
+    Step::new("bash", [format!("tests/{path}").as_str()]).args(args.iter().copied())
+}
+
+fn report(name: &str, start: Instant, passed: bool) -> bool {
+    let result = if passed { "passed" } else { "FAILED" };
+    println!("xtask: {name} {result} after {:.1} s", start.elapsed().as_secs_f64());
+    passed
 }

@@ -1,5 +1,7 @@
-//! The project's own commands: what CI runs, the rules that a machine can check, and short names for the rigs in
-//! `tests/` and `benches/`. `cargo xtask` alone lists them.
+//! Development commands for this repository, run as `cargo xtask COMMAND`.
+//!
+//! The commands run the CI and nightly checks, enforce the repository's own rules, and build and start the
+//! test programs in `tests/` and `benches/`. Run `cargo xtask --help` for the list.
 
 mod ci;
 mod step;
@@ -8,75 +10,124 @@ mod tidy;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use clap::{Args, Parser, ValueEnum};
+
 use step::Step;
 
-const USAGE: &str = "\
-usage: cargo xtask COMMAND
-  ci [--full]         all that a change must pass; --full (or CI=true) adds the runs that need Go and real etcd
-  tidy                the house rules that a machine can check
-  sim [...]           a member in a simulated world, under every kind of fault; sim -h lists its options
-  diff [...]          real etcd and the server call by call; diff -h lists its options
-  process WHAT [...]  the server as a process; process -h lists what there is to check
-  borrowed SUITE      kubernetes, etcd-common or envtest: suites of others, which need Go; see tests/README.md
-  bench [--quick]     the server and others by turns on one disk, with a report; bench -h lists its options";
+/// Development commands for Kontiki.
+#[derive(Parser)]
+#[command(name = "xtask", bin_name = "cargo xtask")]
+enum Command {
+    /// Run the checks that every change must pass
+    Ci {
+        /// Also run the server as a process and compare it with etcd. Needs Go. Implied if CI is set
+        #[arg(long)]
+        full: bool,
+    },
+    /// Run the long checks that do not fit into CI. Needs Go and takes about an hour
+    Nightly {
+        /// Run only the checks whose command line contains this text
+        #[arg(long, value_name = "TEXT")]
+        only: Option<String>,
+        /// Print the checks instead of running them
+        #[arg(long)]
+        list: bool,
+    },
+    /// Check crate layering, import cycles, vocabulary and other repository rules
+    Tidy,
+    /// Run the deterministic simulator
+    #[command(disable_help_flag = true)]
+    Sim(Forwarded),
+    /// Send the same requests to etcd and to Kontiki, and compare the responses
+    #[command(disable_help_flag = true)]
+    Diff(Forwarded),
+    /// Test the server as a real process, under kills, power cuts and other faults
+    #[command(disable_help_flag = true)]
+    Process(Forwarded),
+    /// Run another project's test suite against Kontiki. Needs Go
+    Borrowed {
+        /// The suite to run
+        suite: Suite,
+        /// The server to test, or --reference for etcd [default: a release build of Kontiki]
+        #[arg(allow_hyphen_values = true)]
+        server: Option<String>,
+    },
+    /// Benchmark Kontiki, etcd and other stores alternately, and write a report
+    #[command(disable_help_flag = true)]
+    Bench(Forwarded),
+}
 
-/// In `tests/borrowed`.
-const SUITES: [&str; 3] = ["kubernetes", "etcd-common", "envtest"];
+/// Arguments that are passed unchanged to a test program, which also handles `--help`.
+#[derive(Args)]
+struct Forwarded {
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    args: Vec<String>,
+}
+
+/// A test suite in `tests/borrowed`.
+#[derive(Clone, Copy, ValueEnum)]
+enum Suite {
+    /// The storage tests of the Kubernetes API server
+    Kubernetes,
+    /// etcd's own end-to-end tests
+    EtcdCommon,
+    /// A real kube-apiserver, started by controller-runtime
+    Envtest,
+}
 
 fn main() -> ExitCode {
-    let args = std::env::args().skip(1).collect::<Vec<_>>();
-    let rest = args.get(1..).unwrap_or_default();
-    let done = match args.first().map(String::as_str) {
-        Some("ci") => ci::run(rest),
-        Some("tidy") => tidy::run(),
-        Some("sim") => simulate(rest),
-        Some("diff") => subject(rest, &[]) && rig("diff", "kontiki-tests", "differential", rest).run(),
-        Some("process") => subject(rest, &[]) && rig("process", "kontiki-tests", "process", rest).run(),
-        Some("borrowed") => borrowed(rest),
-        Some("bench") => {
-            subject(rest, &["--release"])
-                && rig("bench", "kontiki-benches", "compare", rest).arg("--release").run()
+    let passed = match Command::parse() {
+        Command::Ci { full } => ci::run(full || std::env::var_os("CI").is_some()),
+        Command::Nightly { only, list } => ci::run_nightly(only.as_deref().unwrap_or_default(), list),
+        Command::Tidy => tidy::run(),
+        Command::Sim(Forwarded { args }) => simulate(&args),
+        Command::Diff(Forwarded { args }) => {
+            build_server(&args, &[]) && program("kontiki-tests", "differential", &[], &args).run()
         }
-        _ => {
-            eprintln!("{USAGE}");
-            return ExitCode::from(2);
+        Command::Process(Forwarded { args }) => {
+            build_server(&args, &[]) && program("kontiki-tests", "process", &[], &args).run()
+        }
+        Command::Borrowed { suite, server } => run_suite(suite, server.as_deref()),
+        Command::Bench(Forwarded { args }) => {
+            let release = ["--release"];
+            build_server(&args, &release) && program("kontiki-benches", "compare", &release, &args).run()
         }
     };
-    if done { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// One of the suites in `tests/borrowed`, by its script.
-fn borrowed(args: &[String]) -> bool {
-    let Some((suite, rest)) = args.split_first().filter(|(suite, _)| SUITES.contains(&suite.as_str())) else {
-        eprintln!("xtask borrowed: which of {}?", SUITES.join(", "));
-        return false;
-    };
-    let script = format!("tests/borrowed/{suite}/run.sh");
-    let step = rest.iter().fold(Step::new("borrowed", "bash", [script.as_str()]), |step, arg| step.arg(arg));
-    // A path or --reference names another server.
-    (!rest.is_empty() || subject(rest, &["--release"])) && step.run()
+/// Runs a third-party test suite against `server`, or against a new release build.
+fn run_suite(suite: Suite, server: Option<&str>) -> bool {
+    let suite = suite.to_possible_value().expect("no suite is hidden");
+    let script = format!("tests/borrowed/{}/run.sh", suite.get_name());
+    (server.is_some() || build_server(&[], &["--release"]))
+        && Step::new("bash", [script.as_str()].into_iter().chain(server)).run()
 }
 
-/// The simulator, with the mistakes that it must find compiled in if it is to hunt them.
+/// Runs the simulator. The seeded bugs are compiled in only if `args` asks it to search for them.
 fn simulate(args: &[String]) -> bool {
-    let hunts = args.iter().any(|arg| arg == "--bugs");
-    let sim = rig("sim", "kontiki-sim", "sim", args);
-    if hunts { sim.arg("--features").arg("seeded-bugs").run() } else { sim.run() }
+    let needs_bugs = args.iter().any(|arg| arg == "--bugs" || arg.starts_with("--bugs="));
+    let features: &[&str] = if needs_bugs { &["--features", "seeded-bugs"] } else { &[] };
+    program("kontiki-sim", "sim", features, args).run()
 }
 
-/// Builds the server unless another one is named.
-fn subject(args: &[String], profile: &[&str]) -> bool {
-    let named = args.iter().any(|arg| arg == "--subject") || std::env::var_os("KONTIKI_BIN").is_some();
-    let build = ["build", "--package", "kontiki"].into_iter().chain(profile.iter().copied());
-    named || Step::cargo("build", build).run()
+/// Builds the server with `cargo_flags`, unless `args` or `KONTIKI_BIN` names another server or `args` only
+/// asks for help.
+fn build_server(args: &[String], cargo_flags: &[&str]) -> bool {
+    let is_unneeded = std::env::var_os("KONTIKI_BIN").is_some()
+        || args.iter().any(|arg| arg.starts_with("--subject") || arg == "--help" || arg == "-h");
+    is_unneeded || Step::cargo(["build", "--package", "kontiki"]).args(cargo_flags.iter().copied()).run()
 }
 
-/// A program of one of the rigs, with its own arguments.
-fn rig(name: &'static str, package: &str, program: &str, args: &[String]) -> Step {
-    Step::cargo(name, ["run", "--quiet", "--package", package, "--bin", program]).rest(args)
+/// Returns the step that builds the binary `name` of `package` and runs it with `args`.
+fn program(package: &str, name: &str, cargo_flags: &[&str], args: &[String]) -> Step {
+    Step::cargo(["run", "--quiet", "--package", package, "--bin", name])
+        .args(cargo_flags.iter().copied())
+        .args(["--"])
+        .args(args.iter().map(String::as_str))
 }
 
-/// The root of the repository.
+/// Returns the root directory of the repository.
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask/ is inside the workspace").to_path_buf()
 }

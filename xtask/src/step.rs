@@ -1,65 +1,74 @@
-//! One command of a longer run, timed.
+//! Runs one external command and reports its result and duration.
 
+use std::fmt;
 use std::process::Command;
 use std::time::Instant;
 
 use crate::root;
 
-/// A command with a name.
+/// An external command that runs in the root directory of the repository.
 pub struct Step {
-    name: &'static str,
     program: String,
     args: Vec<String>,
-    /// What follows `--`.
-    rest: Vec<String>,
-    env: Vec<(&'static str, String)>,
+    env: Vec<(&'static str, &'static str)>,
 }
 
 impl Step {
-    /// `program` with `args`, in the root of the repository.
-    pub fn new<'a>(name: &'static str, program: &str, args: impl IntoIterator<Item = &'a str>) -> Step {
-        let args = args.into_iter().map(str::to_owned).collect();
-        Step { name, program: program.to_owned(), args, rest: Vec::new(), env: Vec::new() }
+    /// Creates a step that runs `program`, which is a name on `PATH` or a path relative to the root.
+    pub fn new<'a>(program: &str, args: impl IntoIterator<Item = &'a str>) -> Step {
+        Step { program: program.to_owned(), args: Vec::new(), env: Vec::new() }.args(args)
     }
 
-    /// The cargo that runs us.
-    pub fn cargo<'a>(name: &'static str, args: impl IntoIterator<Item = &'a str>) -> Step {
-        let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-        Step::new(name, &cargo, args)
+    /// Creates a step that runs cargo.
+    pub fn cargo<'a>(args: impl IntoIterator<Item = &'a str>) -> Step {
+        Step::new("cargo", args)
     }
 
-    /// One argument more, before `--`.
-    pub fn arg(mut self, arg: &str) -> Step {
-        self.args.push(arg.to_owned());
+    /// Appends arguments to the command line.
+    pub fn args<'a>(mut self, args: impl IntoIterator<Item = &'a str>) -> Step {
+        self.args.extend(args.into_iter().map(str::to_owned));
         self
     }
 
-    /// What follows `--`.
-    pub fn rest(mut self, rest: &[String]) -> Step {
-        self.rest = rest.to_vec();
+    /// Sets an environment variable for the command.
+    pub fn env(mut self, name: &'static str, value: &'static str) -> Step {
+        self.env.push((name, value));
         self
     }
 
-    /// An environment variable.
-    pub fn env(mut self, name: &'static str, value: &str) -> Step {
-        self.env.push((name, value.to_owned()));
-        self
-    }
-
-    /// Runs it; true if it succeeded. Says what it did and how long that took.
-    pub fn run(self) -> bool {
+    /// Runs the command, prints one line with its duration and result, and returns whether it succeeded.
+    pub fn run(&self) -> bool {
         let start = Instant::now();
         let mut command = Command::new(&self.program);
-        command.args(&self.args).current_dir(root()).envs(self.env);
-        if !self.rest.is_empty() {
-            command.arg("--").args(&self.rest);
+        command.args(&self.args).current_dir(root()).envs(self.env.iter().copied());
+        // `cargo run` describes the xtask package in these variables. Some build scripts, such as that of
+        // `ring`, watch them, so passing them on would rebuild crates that a plain cargo command has built.
+        for (name, _) in std::env::vars_os() {
+            if ["CARGO_PKG_", "CARGO_MANIFEST_"]
+                .iter()
+                .any(|prefix| name.to_string_lossy().starts_with(prefix))
+            {
+                command.env_remove(name);
+            }
         }
-        let outcome = match command.status() {
-            Ok(status) if status.success() => "ok".to_owned(),
-            Ok(status) => format!("FAILED with {status}"),
-            Err(error) => format!("FAILED to start {}: {error}", self.program),
+        let failure = match command.status() {
+            Ok(status) if status.success() => None,
+            Ok(status) => Some(format!("FAILED ({status})")),
+            Err(error) => Some(format!("FAILED to start ({error})")),
         };
-        println!("xtask: {:12} {:7.1} s  {outcome}", self.name, start.elapsed().as_secs_f64());
-        outcome == "ok"
+        let seconds = start.elapsed().as_secs_f64();
+        println!("xtask: {seconds:7.1} s  {}: {self}", failure.as_deref().unwrap_or("ok"));
+        failure.is_none()
+    }
+}
+
+impl fmt::Display for Step {
+    /// Writes the command line so that it can be pasted into a shell.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.program)?;
+        for arg in &self.args {
+            if arg.contains(' ') { write!(f, " '{arg}'")? } else { write!(f, " {arg}")? }
+        }
+        Ok(())
     }
 }

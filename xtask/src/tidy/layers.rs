@@ -1,32 +1,34 @@
-//! Who may use what: `bin -> net -> engine -> raft`, pure cores without clocks, files or executors. Read from
-//! `Cargo.toml` and from `use` lines.
+//! Enforces the layering of the crates, and keeps I/O out of the state machines.
+//!
+//! Two rules are checked. A crate's `Cargo.toml` may name only the workspace crates below it in [`LAYERS`]. The
+//! source of the sans-IO crates may not name clocks, files, sockets or executors, except in [`IO_MODULES`].
 
 use super::{File, Finding};
 
-/// A crate and what its `[dependencies]` may hold of this workspace.
+/// A crate and the workspace crates that it may depend on, without their `kontiki-` prefix.
 struct Layer {
     folder: &'static str,
     may_use: &'static [&'static str],
 }
 
-const LAYERS: [Layer; 6] = [
+const LAYERS: [Layer; 9] = [
     Layer { folder: "raft", may_use: &[] },
-    Layer { folder: "engine", may_use: &["kontiki-raft"] },
-    Layer { folder: "net", may_use: &["kontiki-engine", "kontiki-raft"] },
     Layer { folder: "tuning", may_use: &[] },
-    Layer { folder: "benches/load", may_use: &["kontiki-net"] },
-    Layer {
-        folder: "bin",
-        may_use: &["kontiki-load", "kontiki-net", "kontiki-engine", "kontiki-raft", "kontiki-tuning"],
-    },
+    Layer { folder: "engine", may_use: &["raft"] },
+    Layer { folder: "net", may_use: &["engine", "raft"] },
+    Layer { folder: "client", may_use: &["net"] },
+    Layer { folder: "benches/load", may_use: &["net"] },
+    Layer { folder: "server", may_use: &["client", "net", "engine", "raft", "tuning"] },
+    Layer { folder: "cli", may_use: &["server", "client", "load", "net", "engine", "raft", "tuning"] },
+    Layer { folder: "bin", may_use: &["cli", "server"] },
 ];
 
-/// The drivers: short loops that own the executor, sockets, files and the clock, and feed the cores. No wall stands
-/// in them. A new one is added here on purpose.
-const DRIVERS: [&str; 19] = [
+/// The modules that perform I/O on behalf of the state machines. [`BOUNDARIES`] does not apply to them, so keep
+/// this list short.
+const IO_MODULES: [&str; 19] = [
     "engine/src/disk/dma.rs",
     "engine/src/disk/file.rs",
-    "engine/src/disk/peek.rs",
+    "engine/src/disk/nowait.rs",
     "engine/src/disk/thread.rs",
     "engine/src/disk/zeroes.rs",
     "net/src/listen.rs",
@@ -45,52 +47,52 @@ const DRIVERS: [&str; 19] = [
     "bin/src/bootstrap/kv.rs",
 ];
 
-/// Something that a folder may not name.
-struct Wall {
-    /// Below these paths, in all files but [`DRIVERS`].
+/// A set of names that the code in some directories must not use.
+struct Boundary {
+    /// The directories to which the rule applies.
     inside: &'static [&'static str],
-    /// Nor below these.
+    /// Subdirectories that are exempt.
     except: &'static [&'static str],
-    /// These words.
+    /// The forbidden names.
     words: &'static [&'static str],
-    /// Why, and what to do.
-    cure: &'static str,
+    /// The reason for the rule and the way to comply with it.
+    remedy: &'static str,
 }
 
-const WALLS: [Wall; 5] = [
-    Wall {
+const BOUNDARIES: [Boundary; 5] = [
+    Boundary {
         inside: &["raft/src/"],
         except: &[],
         words: &["std::time", "std::net", "std::fs", "std::thread", "HashMap", "HashSet", "Instant::now"],
-        cure: "raft is a pure state machine: take it as an argument, or use BTreeMap",
+        remedy: "raft must be deterministic; pass the value in as an argument, or use a BTreeMap",
     },
-    Wall {
+    Boundary {
         inside: &["engine/src/"],
-        except: &["engine/src/map/"],
+        except: &["engine/src/pager/"],
         words: &["std::net", "Instant::now", "SystemTime::now"],
-        cure: "engine's cores take `now`, bytes and completions; this belongs in a driver",
+        remedy: "the engine is sans-IO; pass in the time and I/O completions from the server",
     },
-    Wall {
+    Boundary {
         inside: &["net/src/"],
         except: &[],
         words: &["std::net", "std::fs", "Instant::now", "SystemTime::now", "socket2"],
-        cure: "the codec is sans-IO: it takes bytes and `now`, and gives bytes; this belongs in a driver",
+        remedy: "the protocol code is sans-IO; pass in the time and the bytes from the server",
     },
-    Wall {
-        inside: &["raft/src/", "engine/src/", "net/src/", "bin/src/"],
+    Boundary {
+        inside: &["raft/src/", "engine/src/", "net/src/", "server/src/", "cli/src/"],
         except: &[],
         words: &["glommio::", "use glommio", "tokio::net", "tokio::runtime", "tokio::task"],
-        cure: "executors are seen by drivers only: the others run on both of them, and cores under the simulator as well",
+        remedy: "this code must run on both I/O backends; use the server's `runtime` module",
     },
-    Wall {
-        inside: &["raft/src/", "engine/src/", "net/src/", "bin/src/"],
-        except: &["engine/src/map/"],
+    Boundary {
+        inside: &["raft/src/", "engine/src/", "net/src/", "server/src/", "cli/src/"],
+        except: &["engine/src/pager/"],
         words: &["memmap2"],
-        cure: "only engine/src/map/ sees mapped memory; others get byte slices",
+        remedy: "only the pager maps memory; use the byte slices that it returns",
     },
 ];
 
-/// Checks one file.
+/// Returns the violations in `file`.
 pub fn check(file: &File) -> Vec<Finding> {
     if file.path.ends_with("Cargo.toml") {
         return check_manifest(file);
@@ -110,10 +112,11 @@ fn check_manifest(file: &File) -> Vec<Finding> {
     let dependencies = manifest.get("dependencies").and_then(toml::Value::as_table);
     let names = dependencies.into_iter().flat_map(|table| table.keys());
     let ours = names.filter(|name| name.starts_with("kontiki"));
-    ours.filter(|name| !layer.may_use.contains(&name.as_str()))
+    ours.filter(|name| !layer.may_use.contains(&name.trim_start_matches("kontiki-")))
         .map(|name| {
             finding(format!(
-                "{} may not use {name}: arrows go bin -> net -> engine -> raft; move what you need down, or pass it in",
+                "{} may not use {name}: dependencies go bin -> cli -> server -> net -> engine -> raft; \
+                 move the code to a lower crate or pass the value in",
                 layer.folder
             ))
         })
@@ -121,17 +124,17 @@ fn check_manifest(file: &File) -> Vec<Finding> {
 }
 
 fn check_source(file: &File) -> Vec<Finding> {
-    let walls = WALLS.iter().filter(|wall| {
+    let boundaries = BOUNDARIES.iter().filter(|boundary| {
         let below = |folders: &[&str]| folders.iter().any(|folder| file.path.starts_with(folder));
-        below(wall.inside) && !below(wall.except) && !DRIVERS.contains(&file.path.as_str())
+        below(boundary.inside) && !below(boundary.except) && !IO_MODULES.contains(&file.path.as_str())
     });
-    let walls = walls.filter(|_| !is_test(&file.path));
+    let boundaries = boundaries.filter(|_| !is_test(&file.path));
     let mut findings = Vec::new();
-    for wall in walls {
+    for boundary in boundaries {
         for (index, line) in product_lines(&file.text) {
             let code = line.split("//").next().unwrap_or_default();
-            if let Some(word) = wall.words.iter().find(|word| code.contains(**word)) {
-                let message = format!("`{word}`: {}", wall.cure);
+            if let Some(word) = boundary.words.iter().find(|word| code.contains(**word)) {
+                let message = format!("`{word}`: {}", boundary.remedy);
                 findings.push(Finding { path: file.path.clone(), line: index + 1, message });
             }
         }
@@ -139,12 +142,12 @@ fn check_source(file: &File) -> Vec<Finding> {
     findings
 }
 
-/// Tests in a file of their own, or several.
+/// Returns whether the file at `path` contains only tests.
 fn is_test(path: &str) -> bool {
     path.ends_with("/tests.rs") || path.contains("/tests/")
 }
 
-/// The lines before the tests at the bottom; tests may use clocks and files.
+/// Returns the lines before the test module, with their indexes. Tests may use clocks and files.
 fn product_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines().enumerate().take_while(|(_, line)| line.trim() != "#[cfg(test)]")
 }
@@ -159,7 +162,8 @@ mod tests {
     }
 
     #[test]
-    fn arrows_point_one_way() {
+    fn a_crate_may_depend_only_on_lower_layers() {
+        assert_eq!(messages("server/Cargo.toml", "[dependencies]\nkontiki-cli.workspace = true").len(), 1);
         let bad = messages("raft/Cargo.toml", "[dependencies]\nkontiki-engine = { path = \"../engine\" }");
         assert_eq!(bad.len(), 1);
         assert!(bad[0].starts_with("raft may not use kontiki-engine"), "{bad:?}");
@@ -168,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn walls_hold_in_product_code() {
+    fn io_is_rejected_outside_io_modules_and_tests() {
         let check = |path: &str, text: &str, expected: usize| {
             assert_eq!(messages(path, text).len(), expected, "{path}: {text}");
         };
@@ -177,18 +181,18 @@ mod tests {
         check("raft/src/log.rs", "#[cfg(test)]\nmod tests { use std::fs; }", 0);
         check("engine/src/wal/writer.rs", "use glommio::io::DmaFile;", 1);
         check("engine/src/disk/dma.rs", "use glommio::io::DmaFile;", 0);
-        check("bin/src/metrics.rs", "glommio::executor().yield_now().await;", 1);
-        check("bin/src/metrics.rs", "let now = Instant::now();", 0);
-        check("engine/src/map/file.rs", "use memmap2::Mmap;", 0);
+        check("server/src/version.rs", "glommio::executor().yield_now().await;", 1);
+        check("server/src/version.rs", "let now = Instant::now();", 0);
+        check("engine/src/pager/file.rs", "use memmap2::Mmap;", 0);
         check("net/src/h2/stream.rs", "let now = Instant::now();", 1);
-        check("net/src/front/tests/node.rs", "let now = Instant::now();", 0);
-        check("net/src/front/tests.rs", "let now = Instant::now();", 0);
+        check("net/src/service/tests/node.rs", "let now = Instant::now();", 0);
+        check("net/src/service/tests.rs", "let now = Instant::now();", 0);
     }
 
     #[test]
-    fn drivers_exist() {
-        for driver in DRIVERS {
-            assert!(crate::root().join(driver).is_file(), "{driver} is gone: take it off the list");
+    fn every_listed_io_module_exists() {
+        for module in IO_MODULES {
+            assert!(crate::root().join(module).is_file(), "{module} does not exist; remove it from the list");
         }
     }
 }

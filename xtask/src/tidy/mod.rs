@@ -1,7 +1,11 @@
-//! The house rules that a machine can check. Each message says what to do about it.
+//! Checks the repository's own rules, which the compiler and clippy do not know.
+//!
+//! This module walks the files and prints the findings. Each submodule implements one group of rules, and
+//! each finding says how to fix the problem.
 
 mod layers;
 mod text;
+mod vocabulary;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,16 +13,16 @@ use std::time::Instant;
 
 use crate::root;
 
-/// Never looked at: built, fetched or written by other tools.
+/// Names of files and directories that are skipped at any depth, because other tools generate them.
 const SKIPPED: [&str; 5] = ["target", ".git", "node_modules", "Cargo.lock", "go.sum"];
-/// Below the root: programs and data of others.
+/// Directories, relative to the root, that hold downloaded third-party programs.
 const BORROWED: [&str; 1] = ["tests/borrowed/bin"];
-/// What is checked as text.
+/// Extensions of the files that are checked.
 const EXTENSIONS: [&str; 10] = ["rs", "toml", "md", "sh", "proto", "fbs", "go", "yml", "yaml", "txt"];
 
-/// One file of the repository.
+/// A text file of the repository.
 struct File {
-    /// Relative to the root, with slashes.
+    /// The path relative to the root of the repository.
     path: String,
     text: String,
 }
@@ -29,16 +33,16 @@ impl File {
     }
 }
 
-/// A broken rule.
+/// A violation of a rule.
 #[derive(Debug, PartialEq, Eq)]
 struct Finding {
     path: String,
-    /// From 1; 0 for the whole file.
+    /// The line number, starting at 1, or 0 if the finding concerns the whole file.
     line: usize,
     message: String,
 }
 
-/// Checks the whole repository; true if it is tidy.
+/// Checks the whole repository, prints the findings, and returns whether there were none.
 pub fn run() -> bool {
     let start = Instant::now();
     let mut paths = Vec::new();
@@ -50,6 +54,7 @@ pub fn run() -> bool {
         let Ok(text) = fs::read_to_string(root().join(&path)) else { continue };
         let file = File { path, text };
         findings.extend(text::check(&file));
+        findings.extend(vocabulary::check(&file));
         findings.extend(layers::check(&file));
         count += 1;
     }
@@ -57,11 +62,11 @@ pub fn run() -> bool {
         println!("{path}:{line}: {message}");
     }
     let seconds = start.elapsed().as_secs_f64();
-    println!("xtask: {:12} {seconds:7.1} s  {count} files, {} findings", "tidy", findings.len());
+    println!("xtask: {seconds:7.1} s  tidy: {count} files, {} findings", findings.len());
     findings.is_empty()
 }
 
-/// Adds all files below `folder` that are ours, as paths relative to the root.
+/// Appends the root-relative path of every checked file below `folder` to `paths`.
 fn collect(folder: &Path, paths: &mut Vec<String>) {
     let Ok(entries) = fs::read_dir(folder) else { return };
     for path in entries.flatten().map(|entry| entry.path()) {
