@@ -1,4 +1,4 @@
-//! Turns the server's `.proto` files into Rust, with no protoc needed.
+//! Generates Rust types for the etcd API from the `.proto` files in `net/proto`, without needing `protoc`.
 
 use std::error::Error;
 
@@ -10,7 +10,8 @@ const PROTO: &str = "../net/proto";
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={PROTO}");
     let files = protox::compile(FILES, [PROTO])?;
-    // Bytes print as text, byte vectors as numbers: reports are for people.
+    // Use `Bytes` for all bytes fields. Its `Debug` output is readable text, whereas `Vec<u8>` prints a list
+    // of numbers, which would make failure reports hard to read.
     prost_build::Config::new().bytes(["."]).include_file("protos.rs").compile_fds(files)?;
     Ok(())
 }

@@ -1,7 +1,10 @@
-# The leaves of a Go test program's output with -test.v=test2json, one "RESULT<tab>SECONDS<tab>NAME" each; RESULT is
-# pass, fail or skip. A test that began and never ended (its program crashed or ran out of time) has failed.
+# Extracts the results of leaf tests (tests without subtests) from the output of a Go test program that was run
+# with -test.v=test2json.
+#
+# Each output line is "RESULT<tab>SECONDS<tab>NAME", where RESULT is pass, fail or skip. A test that started
+# but never finished, because the test program crashed or timed out, counts as failed.
 
-/^\026?=== RUN / { began[$3] = 1 }
+/^\026?=== RUN / { seen[$3] = 1 }
 
 match($0, /\026 *--- (PASS|FAIL|SKIP): /) {
   split(substr($0, RSTART + RLENGTH), word, " ")
@@ -10,15 +13,15 @@ match($0, /\026 *--- (PASS|FAIL|SKIP): /) {
 }
 
 END {
-  for (name in began) {
+  for (name in seen) {
     parent = name
     while (match(parent, /\/[^\/]*$/)) {
       parent = substr(parent, 1, RSTART - 1)
-      branch[parent] = 1
+      has_subtests[parent] = 1
     }
   }
-  for (name in began) {
-    if (name in branch) continue
+  for (name in seen) {
+    if (name in has_subtests) continue
     printf "%s\t%s\t%s\n", name in result ? result[name] : "fail", seconds[name], name
   }
 }

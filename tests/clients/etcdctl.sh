@@ -1,14 +1,16 @@
 #!/usr/bin/env bash
-# The same etcdctl commands against a reference and a subject, both with new stores, comparing all they print and
-# how they exit. What each server chooses for itself (ids, terms, sizes, addresses) is masked. LEASE among the
-# arguments stands for the lease that `grant` had each server give, LEARNER for the member that was added last, OWN for
-# the server itself.
+# Runs the same etcdctl commands against two empty servers, and compares their output and exit codes.
+#
 #   etcdctl.sh REFERENCE_HOST:PORT SUBJECT_HOST:PORT ETCDCTL
+#
+# Values that each server chooses for itself (IDs, terms, sizes, addresses) are masked. Three placeholders in
+# the arguments are replaced for each server: LEASE with the lease from the last `grant`, LEARNER with the
+# member that has been added but not started, and OWN with the server's own member ID.
 set -euo pipefail
 reference=${1:?usage: etcdctl.sh REFERENCE SUBJECT ETCDCTL} subject=${2:?} etcdctl=${3:?}
 
 mask() { # ENDPOINT
-  # Ids have 15 digits now and then, and tables grow with them: borders and runs of spaces count once.
+  # IDs are sometimes shorter, which changes the width of tables, so collapse borders and runs of spaces.
   sed -E -e 's/─+/─/g' -e 's/-{3,}/---/g' -e 's/ +/ /g' -e "s#(http://)?${1//./\\.}#ENDPOINT#g" -e 's#http://127\.0\.0\.1:[0-9]+#URL#g' \
     -e 's/"(cluster_id|member_id|raft_term|leader|raftIndex|raftTerm|raftAppliedIndex|dbSize|dbSizeInUse|ID|memberID)":[0-9]+/"\1":N/g' \
     -e 's/"(ClusterID|MemberID|RaftTerm|Leader|RaftIndex|RaftAppliedIndex|DBSize|DBSizeInUse|DBSizeQuota|ID)" : [0-9]+/"\1" : N/g' \
@@ -19,7 +21,7 @@ mask() { # ENDPOINT
 
 declare -A lease=([$reference]='' [$subject]='') learner=([$reference]='' [$subject]='') own=([$reference]='' [$subject]='')
 
-run() { # ENDPOINT ARGUMENT...: stdout, stderr and exit code, masked
+run() { # ENDPOINT ARGUMENT...: prints the masked stdout and stderr, and the exit code
   local endpoint=$1 code=0
   shift
   set -- "${@//LEASE/${lease[$endpoint]}}"
@@ -29,14 +31,14 @@ run() { # ENDPOINT ARGUMENT...: stdout, stderr and exit code, masked
   echo "exit $code"
 }
 
-# What a command that does not end by itself prints first.
-begin() { # ENDPOINT LINES ARGUMENT...
+# Prints the first LINES lines of a command that runs until it is interrupted.
+first_lines() { # ENDPOINT LINES ARGUMENT...
   local endpoint=$1 lines=$2 output command
   shift 2
   exec {output}< <(exec timeout 10 "$etcdctl" --endpoints="$endpoint" "${@//LEASE/${lease[$endpoint]}}" 2>&1)
   command=$!
   head -n "$lines" <&"$output" | mask "$endpoint"
-  # It ends in good order, giving back what it holds.
+  # SIGTERM lets etcdctl exit cleanly and release what it holds, such as the leadership of an election.
   kill "$command" 2>/dev/null || true
   cat <&"$output" >/dev/null
   exec {output}<&-
@@ -54,26 +56,26 @@ compare() { # EXPECTED FOUND ARGUMENT...
   fi
 }
 
-same() { # ARGUMENT...; stdin is given to both
+cmd_with_stdin() { # ARGUMENT...: compares one command, passing this function's stdin to both runs
   local input
   input=$(cat)
   compare "$(run "$reference" "$@" <<<"$input")" "$(run "$subject" "$@" <<<"$input")" "$@"
 }
-cmd() { same "$@" </dev/null; }
+cmd() { cmd_with_stdin "$@" </dev/null; }
 
-# Lists of members are in the order of their ids, which each server chooses: compared word by word.
-words() { # ENDPOINT ARGUMENT...
+# Member lists are sorted by ID, and each server chooses its own IDs, so they are compared as sorted words.
+sorted_words() { # ENDPOINT ARGUMENT...
   run "$@" </dev/null | tr ',"' '\n\n' | sort
 }
-members() { # ARGUMENT...
-  compare "$(words "$reference" "$@")" "$(words "$subject" "$@")" "$@"
+cmd_unordered() { # ARGUMENT...
+  compare "$(sorted_words "$reference" "$@")" "$(sorted_words "$subject" "$@")" "$@"
 }
 
-begins() { # LINES ARGUMENT...
-  compare "$(begin "$reference" "$@")" "$(begin "$subject" "$@")" "${@:2}"
+cmd_first_lines() { # LINES ARGUMENT...
+  compare "$(first_lines "$reference" "$@")" "$(first_lines "$subject" "$@")" "${@:2}"
 }
 
-grant() { # TTL
+grant() { # TTL: grants a lease on each server and sets the LEASE placeholder
   local endpoint text
   for endpoint in "$reference" "$subject"; do
     text=$("$etcdctl" --endpoints="$endpoint" lease grant "$1")
@@ -81,7 +83,7 @@ grant() { # TTL
   done
 }
 
-identify() { # ids of members, present or just added
+find_member_ids() { # sets the OWN and LEARNER placeholders from each server's member list
   local endpoint list
   for endpoint in "$reference" "$subject"; do
     list=$("$etcdctl" --endpoints="$endpoint" member list)
@@ -96,7 +98,7 @@ cmd put a --ignore-value
 cmd put none --ignore-value
 cmd put a x --ignore-lease
 cmd put a y --lease=1234
-same put piped <<<"from stdin"
+cmd_with_stdin put piped <<<"from stdin"
 cmd put "" empty
 for format in simple json fields; do
   cmd get a -w $format
@@ -119,9 +121,9 @@ cmd get a --rev=2
 cmd get a --rev=99999
 cmd get a --consistency=s
 for bound in --min-mod-rev --max-mod-rev --min-create-rev --max-create-rev; do cmd get a z $bound=4; done
-same txn <<<$'mod("a") > "0"\n\nput t yes\nget t\n\nput t no\n'
-same txn -w json <<<$'value("a") = "nothing"\n\nput t yes\n\nget a\ndel d/1\n'
-same txn <<<$'create("never") = "0"\n\nput t 1\nput t 2\n\n\n'
+cmd_with_stdin txn <<<$'mod("a") > "0"\n\nput t yes\nget t\n\nput t no\n'
+cmd_with_stdin txn -w json <<<$'value("a") = "nothing"\n\nput t yes\n\nget a\ndel d/1\n'
+cmd_with_stdin txn <<<$'create("never") = "0"\n\nput t 1\nput t 2\n\n\n'
 cmd del b
 cmd del b
 cmd del d/2 --prev-kv
@@ -144,15 +146,15 @@ cmd member list -w json
 cmd member list -w table
 
 # Members.
-members member add new --learner --peer-urls=http://127.0.0.1:1,http://127.0.0.1:2
-identify
-for format in simple table; do members member list -w $format; done
+cmd_unordered member add new --learner --peer-urls=http://127.0.0.1:1,http://127.0.0.1:2
+find_member_ids
+for format in simple table; do cmd_unordered member list -w $format; done
 cmd member add more --learner --peer-urls=http://127.0.0.1:3
 cmd member add more --peer-urls=nonsense
 cmd member add more
 cmd member promote LEARNER
-members member update LEARNER --peer-urls=http://127.0.0.1:4
-members member list
+cmd_unordered member update LEARNER --peer-urls=http://127.0.0.1:4
+cmd_unordered member list
 cmd member update LEARNER
 cmd move-leader OWN
 cmd move-leader LEARNER
@@ -163,17 +165,17 @@ cmd member remove 1234
 cmd member promote OWN
 cmd member list
 
-# Watches: what is past from a revision on, then what comes, until so many lines are there.
+# Watches. Each starts at a past revision and is compared up to the given number of output lines.
 for format in simple json fields; do
   case $format in simple) lines=12 ;; json) lines=4 ;; fields) lines=60 ;; esac
-  begins $lines watch --rev=9 --prefix "" -w $format
+  cmd_first_lines $lines watch --rev=9 --prefix "" -w $format
 done
-begins 6 watch --rev=9 --prefix "" --prev-kv
-begins 4 watch --rev=9 a z
-begins 2 watch --rev=9 --prefix "" -- sh -c 'echo $ETCD_WATCH_REVISION $ETCD_WATCH_KEY'
-begins 1 watch --rev=2 a
+cmd_first_lines 6 watch --rev=9 --prefix "" --prev-kv
+cmd_first_lines 4 watch --rev=9 a z
+cmd_first_lines 2 watch --rev=9 --prefix "" -- sh -c 'echo $ETCD_WATCH_REVISION $ETCD_WATCH_KEY'
+cmd_first_lines 1 watch --rev=2 a
 
-# Leases. 99NN stands for what is left of one.
+# Leases. The remaining TTL of a 9999 s lease is masked as 99NN.
 cmd lease grant 9999
 cmd lease grant 9999 -w json
 cmd lease grant 9999 -w fields
@@ -184,7 +186,7 @@ cmd lease list -w json
 grant 9999
 for key in kept with/1 with/2; do cmd put $key v --lease=LEASE; done
 cmd put kept w --ignore-lease
-# The order of a lease's keys is open, so there is one only.
+# The order of a lease's keys is unspecified, so leave only one key attached.
 for key in with/1 with/2; do cmd put $key w; done
 for format in simple json fields; do
   cmd get kept -w $format
@@ -192,8 +194,8 @@ for format in simple json fields; do
   cmd lease timetolive LEASE --keys -w $format
   cmd lease keep-alive --once LEASE -w $format
 done
-begins 1 lease keep-alive LEASE
-same txn <<<$'ver("kept") > "0"\n\nput t v --lease=1234\n\nget t\n'
+cmd_first_lines 1 lease keep-alive LEASE
+cmd_with_stdin txn <<<$'ver("kept") > "0"\n\nput t v --lease=1234\n\nget t\n'
 cmd put with/1 again --lease=LEASE
 cmd lease revoke LEASE
 cmd lease revoke LEASE
@@ -207,15 +209,15 @@ cmd lease revoke nonsense
 cmd put x v --lease=1234
 grant 2
 cmd put short v --lease=LEASE
-begins 6 watch --rev=9 short
+cmd_first_lines 6 watch --rev=9 short
 cmd get short
 cmd lock l echo held
 cmd lock l sh -c 'echo $ETCD_LOCK_REV; exit 3'
 cmd lock l --ttl 2 true
-begins 2 elect e proposal
+cmd_first_lines 2 elect e proposal
 cmd get e --prefix --count-only -w fields
 cmd put e/1 leader
-begins 2 elect e --listen
+cmd_first_lines 2 elect e --listen
 
 # Users and roles.
 cmd auth status
@@ -251,9 +253,9 @@ cmd --user=ann:pass put a x
 cmd --user=ann:pass user get ann
 cmd --user=ann:pass user list
 cmd --user=ann:pass endpoint health
-begins 2 --user=ann:pass watch --rev=9 --prefix own/
+cmd_first_lines 2 --user=ann:pass watch --rev=9 --prefix own/
 cmd --user=root:root auth status
-same --user=root:root user passwd ann --interactive=false <<<other
+cmd_with_stdin --user=root:root user passwd ann --interactive=false <<<other
 cmd --user=ann:pass get a
 cmd --user=ann:other get a
 cmd --user=root:root user revoke-role root root

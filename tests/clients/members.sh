@@ -1,17 +1,21 @@
 #!/usr/bin/env bash
-# etcdctl's commands for clusters against three members of a reference and three of a subject, comparing all they print and
-# how they exit. Ids, ports and who leads are masked, and lines sorted: members are listed by their ids.
-#   members.sh REFERENCE SUBJECT ETCDCTL [--perf]     two servers' programs; --perf: `check perf` as well, a minute each
+# Runs etcdctl's cluster commands against two three-member clusters, and compares their output and exit codes.
+#
+#   members.sh REFERENCE SUBJECT ETCDCTL [--perf]
+#
+# REFERENCE and SUBJECT are server programs, called the two sides below. IDs, ports and the leader's identity
+# are masked. Lines are sorted, because members are listed in the order of their IDs. --perf also runs
+# `etcdctl check perf` against the subject, which takes a minute.
 set -euo pipefail
 reference=${1:?usage: members.sh REFERENCE SUBJECT ETCDCTL} subject=${2:?} etcdctl=${3:?} perf=${4:-}
 root=$(cd "$(dirname "$0")/../.." && pwd)
 mkdir -p "$root/target/tmp"
 scratch=$(mktemp -d "$root/target/tmp/members.XXXXXX")
-ready_max=60
-# By side and member: "subject m1".
+ready_timeout_s=60
+# pid, client and peer are keyed by side and member, for example "subject m1".
 declare -A pid client peer program=([reference]=$reference [subject]=$subject)
 finish() {
-  for one in "${pid[@]}"; do kill -9 "$one" 2>/dev/null || true; wait "$one" 2>/dev/null || true; done
+  for process in "${pid[@]}"; do kill -9 "$process" 2>/dev/null || true; wait "$process" 2>/dev/null || true; done
   rm -rf "$scratch"
 }
 trap finish EXIT
@@ -23,11 +27,11 @@ free_port() {
   done
 }
 
-place() { # SIDE MEMBER: its ports
+assign_ports() { # SIDE MEMBER
   client["$1 $2"]=127.0.0.1:$(free_port) peer["$1 $2"]=http://127.0.0.1:$(free_port)
 }
 
-initial() { # SIDE MEMBER...
+initial() { # SIDE MEMBER...: prints the value of --initial-cluster
   local side=$1 member list=()
   for member in "${@:2}"; do list+=("$member=${peer["$side $member"]}"); done
   (IFS=,; echo "${list[*]}")
@@ -42,25 +46,25 @@ launch() { # SIDE MEMBER STATE INITIAL
 }
 
 wait_ready() { # SIDE MEMBER
-  for _ in $(seq $((ready_max * 10))); do
+  for _ in $(seq $((ready_timeout_s * 10))); do
     grep -qs 'ready to serve client requests' "$scratch/$1-$2.log" && return
     kill -0 "${pid["$1 $2"]}" 2>/dev/null || break
     sleep 0.1
   done
-  echo "$1: $2 does not serve:" >&2
+  echo "$1: $2 did not become ready:" >&2
   tail -n 5 "$scratch/$1-$2.log" >&2
   return 1
 }
 
-ctl() { # SIDE ARGUMENT...: through m1
+ctl() { # SIDE ARGUMENT...: runs etcdctl against member m1
   "$etcdctl" --endpoints="${client["$1 m1"]}" --command-timeout=20s "${@:2}"
 }
 
-id() { # SIDE MEMBER: by its peer URL, for who never ran has no name
+id() { # SIDE MEMBER: prints its ID, found by peer URL because a member that has never run has no name
   ctl "$1" member list | awk -F ', ' -v url="${peer["$1 $2"]}" '$4 == url { print $1 }'
 }
 
-leader() { # SIDE: its name
+leader() { # SIDE: prints the name of the leader
   ctl "$1" endpoint status --cluster -w json | grep -oE '"(member_id|leader)":[0-9]+|"Endpoint":"[^"]*"' >"$scratch/status"
   local endpoint='' member='' key value
   while IFS=: read -r key value; do
@@ -75,7 +79,7 @@ leader() { # SIDE: its name
   done
 }
 
-mask() { # SIDE: short ids are padded with blanks
+mask() { # SIDE: masks stdin; spaces before an ID are dropped, because short IDs are padded
   local script=() key
   for key in "${!client[@]}"; do
     if [ "${key% *}" = "$1" ]; then
@@ -87,7 +91,7 @@ mask() { # SIDE: short ids are padded with blanks
     -e '/"ts":|"logger":/d' | sort
 }
 
-run() { # SIDE ARGUMENT...: ID:m2 among the arguments stands for that member's id, PEER:m2 for its URL
+run() { # SIDE ARGUMENT...: replaces ID:m2 with that member's ID, and PEER:m2 with its peer URL
   local side=$1 arguments=() argument code=0
   for argument in "${@:2}"; do
     case $argument in
@@ -101,7 +105,7 @@ run() { # SIDE ARGUMENT...: ID:m2 among the arguments stands for that member's i
 }
 
 count=0 differences=0
-same() { # ARGUMENT...
+compare() { # ARGUMENT...
   local expected found
   expected=$(run reference "$@") found=$(run subject "$@")
   count=$((count + 1))
@@ -112,24 +116,24 @@ same() { # ARGUMENT...
   fi
 }
 
-both() { # FUNCTION ARGUMENT...: for each side
+both() { # FUNCTION ARGUMENT...: calls the function for each side
   "$1" reference "${@:2}"
   "$1" subject "${@:2}"
 }
 
-establish() { # SIDE
+start_cluster() { # SIDE
   local member
-  for member in m1 m2 m3 m4; do place "$1" $member; done
+  for member in m1 m2 m3 m4; do assign_ports "$1" $member; done
   for member in m1 m2 m3; do launch "$1" $member new "$(initial "$1" m1 m2 m3)"; done
   for member in m1 m2 m3; do wait_ready "$1" $member; done
 }
 
-hand_over() { # SIDE: from the leader, whoever that is, to another; must be seen
+transfer_leadership() { # SIDE: transfers leadership to the next member and checks the result
   local from to
   from=$(leader "$1")
   to=m$((${from#m} % 3 + 1))
   "$etcdctl" --endpoints="${client["$1 $from"]}" move-leader "$(id "$1" "$to")" | sed -E 's/[0-9a-f]{13,16}/HEX/g'
-  [ "$(leader "$1")" = "$to" ] || echo "$1: $to does not lead"
+  [ "$(leader "$1")" = "$to" ] || echo "$1: $to did not become the leader"
 }
 
 join() { # SIDE MEMBER OTHER...
@@ -137,41 +141,42 @@ join() { # SIDE MEMBER OTHER...
   wait_ready "$1" "$2"
 }
 
-health_needs() { sleep 6; } # etcd changes members only after all have been there for five seconds
+# etcd accepts a membership change only after all members have been connected for five seconds.
+wait_until_healthy() { sleep 6; }
 
-both establish
-same member list
-same member list -w table
-same endpoint health --cluster
-same endpoint status --cluster
-same put k v
-same endpoint hashkv --cluster
-health_needs
-both hand_over >"$scratch/moved"
+both start_cluster
+compare member list
+compare member list -w table
+compare endpoint health --cluster
+compare endpoint status --cluster
+compare put k v
+compare endpoint hashkv --cluster
+wait_until_healthy
+both transfer_leadership >"$scratch/moved"
 [ "$(sort -u "$scratch/moved" | wc -l)" = 1 ] || { cat "$scratch/moved"; differences=$((differences + 1)); }
-# Who leads now may change members at once.
-same member remove 1234
-same member promote 1234
-same member add m4 --learner --peer-urls=PEER:m4
-# Within the same second it would be the same id, and that is said first.
+# The new leader may change the membership immediately.
+compare member remove 1234
+compare member promote 1234
+compare member add m4 --learner --peer-urls=PEER:m4
+# Within the same second, the new member would get the same ID, and that error would be reported first.
 sleep 1
-same member add m4 --learner --peer-urls=PEER:m4
-same member list
-same member promote ID:m4
+compare member add m4 --learner --peer-urls=PEER:m4
+compare member list
+compare member promote ID:m4
 both join m4 m1 m2 m3
-health_needs
-same endpoint status --cluster
-same member promote ID:m4
-same member promote ID:m4
-same member list
-same get k
-health_needs
-same member update ID:m4 --peer-urls=PEER:m4
-same member remove ID:m4
-same member list
-same endpoint health --cluster
+wait_until_healthy
+compare endpoint status --cluster
+compare member promote ID:m4
+compare member promote ID:m4
+compare member list
+compare get k
+wait_until_healthy
+compare member update ID:m4 --peer-urls=PEER:m4
+compare member remove ID:m4
+compare member list
+compare endpoint health --cluster
 if [ "$perf" = --perf ]; then
   ctl subject check perf
 fi
-echo "etcdctl: $count commands for clusters, $differences differences"
+echo "etcdctl: $count cluster commands, $differences differences"
 [ "$differences" = 0 ]

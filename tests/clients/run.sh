@@ -1,30 +1,36 @@
 #!/usr/bin/env bash
-# Clients of others against the server under test, each with a new store; etcdctl runs beside real etcd.
-#   run.sh [SUBJECT [CLIENT...]]     default: $KONTIKI_BIN or target/debug/kontiki, and every client
-# A client whose tools are not here is left out, and said to be; one that is asked for by name then fails.
+# Runs third-party etcd clients against the server under test. Each client gets a new, empty server.
 #
-# A client is given HOST:PORT. A line "restart" on its output has the server killed and started again on the same
-# data, which a line on its input tells; "ok" is the last line of a good run.
+#   run.sh [SUBJECT [CLIENT...]]
+#
+# SUBJECT is the server program, by default $KONTIKI_BIN or target/debug/kontiki. The clients are go, etcdctl,
+# members, python, patroni, node, java and rust; by default all of them run. etcdctl and members compare the
+# server with real etcd. A client whose tools are not installed is skipped and listed at the end, unless it is
+# go or was requested by name, in which case the run fails.
+#
+# A client program gets HOST:PORT as its argument. When it prints the line "restart", this script kills the
+# server, restarts it on the same data, and then writes a line to the client's standard input. The last line
+# that a successful client prints is "ok".
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
 bin="$root/tests/borrowed/bin"
 subject=${1:-${KONTIKI_BIN:-$root/target/debug/kontiki}}
 shift || true
-# What package managers fetch and what is built stays here from run to run.
+# Downloaded packages and build products are cached here between runs.
 built="$root/target/clients"
-client_max=120
+client_timeout_s=120
 mkdir -p "$root/target/tmp" "$built"
 scratch=$(mktemp -d "$root/target/tmp/clients.XXXXXX")
 pids=()
-# Each process is ended by its own id.
+# Kills the processes that this script started and removes their data.
 finish() {
-  for pid in "${pids[@]}"; do end "$pid"; done
+  for pid in "${pids[@]}"; do kill_and_wait "$pid"; done
   rm -rf "$scratch"
 }
 trap finish EXIT
 
-end() { # PID
+kill_and_wait() { # PID
   kill -9 "$1" 2>/dev/null || true
   wait "$1" 2>/dev/null || true
 }
@@ -36,12 +42,12 @@ free_port() {
   done
 }
 
-start() { # PROGRAM NAME: sets `endpoint`
+start() { # PROGRAM NAME: starts a server on new ports; sets `endpoint` and `peer`
   endpoint=127.0.0.1:$(free_port) peer=http://127.0.0.1:$(free_port)
   serve "$1" "$2"
 }
 
-serve() { # PROGRAM NAME: at `endpoint`, with the data that NAME has; sets `server`
+serve() { # PROGRAM NAME: starts a server at `endpoint` on NAME's data; sets `server` to its pid
   local log="$scratch/$2.log"
   "$1" --name=m0 --data-dir="$scratch/$2" --listen-client-urls="http://$endpoint" \
     --advertise-client-urls="http://$endpoint" --listen-peer-urls="$peer" \
@@ -58,19 +64,19 @@ serve() { # PROGRAM NAME: at `endpoint`, with the data that NAME has; sets `serv
   return 1
 }
 
-check() { # NAME COMMAND...: runs a client against a new server, which it may have restarted
-  local name=$1 began=$SECONDS line result=''
+check() { # NAME COMMAND...: runs a client against a new server and handles its restart requests
+  local name=$1 started_at=$SECONDS line result=''
   shift
   start "$subject" "$name"
   mkfifo "$scratch/$name.in" "$scratch/$name.out"
-  # Its standard error tells of every failure that the checks ask for, so it is shown only if something is wrong.
-  timeout "$client_max" "$@" "$endpoint" <"$scratch/$name.in" >"$scratch/$name.out" 2>"$scratch/$name.err" &
+  # Clients also log the errors that the checks provoke, so standard error is shown only after a failure.
+  timeout "$client_timeout_s" "$@" "$endpoint" <"$scratch/$name.in" >"$scratch/$name.out" 2>"$scratch/$name.err" &
   local client=$!
   pids+=("$client")
   exec 3>"$scratch/$name.in" 4<"$scratch/$name.out"
   while read -r line <&4; do
     if [ "$line" = restart ]; then
-      end "$server"
+      kill_and_wait "$server"
       serve "$subject" "$name"
       echo started >&3
     else
@@ -81,17 +87,18 @@ check() { # NAME COMMAND...: runs a client against a new server, which it may ha
   exec 3>&- 4<&-
   if ! wait "$client" || [ "$result" != ok ]; then
     tail -n 20 "$scratch/$name.err" >&2
-    echo "$name: failed (ended after $((SECONDS - began)) s, $client_max at most)" >&2
+    echo "$name: failed after $((SECONDS - started_at)) s (the time limit is $client_timeout_s s)" >&2
     return 1
   fi
-  echo "$name: ok, $((SECONDS - began)) s"
+  echo "$name: ok, $((SECONDS - started_at)) s"
 }
 
-needs() { # PROGRAM...: whether all are here
+needs() { # PROGRAM...: succeeds if all of them are installed
   local program
   for program; do command -v "$program" >/dev/null || return 1; done
 }
 
+# Each client NAME defines NAME_tools (what to install), has_NAME (whether it is installed) and run_NAME.
 go_tools="Go (https://go.dev/dl)"
 has_go() { needs go; }
 run_go() {
@@ -99,7 +106,7 @@ run_go() {
   check go "$built/go"
 }
 
-etcdctl_tools="tests/borrowed/get-etcd.sh to have been run"
+etcdctl_tools="etcd and etcdctl (run tests/borrowed/get-etcd.sh)"
 has_etcdctl() { needs "$bin"/etcd{36,37}/etcdctl "$bin/etcd36/etcd"; }
 run_etcdctl() {
   local version reference
@@ -163,12 +170,12 @@ run_rust() {
 }
 
 clients=(go etcdctl members python patroni node java rust)
-left_out=()
+skipped=()
 if [ $# -gt 0 ]; then
   clients=("$@")
 fi
 for client in "${clients[@]}"; do
-  declare -F "run_$client" >/dev/null || { echo "run.sh: no client is called $client" >&2; exit 2; }
+  declare -F "run_$client" >/dev/null || { echo "run.sh: unknown client $client" >&2; exit 2; }
   tools="${client}_tools"
   if "has_$client"; then
     "run_$client"
@@ -176,7 +183,7 @@ for client in "${clients[@]}"; do
     echo "$client: needs ${!tools}" >&2
     exit 1
   else
-    left_out+=("$client: LEFT OUT, needs ${!tools}")
+    skipped+=("$client: SKIPPED, needs ${!tools}")
   fi
 done
-[ ${#left_out[@]} = 0 ] || printf '%s\n' "${left_out[@]}"
+[ ${#skipped[@]} = 0 ] || printf '%s\n' "${skipped[@]}"

@@ -145,7 +145,7 @@ mod tests {
         let index = fs::read(path.join("index.db")).unwrap();
         let before = names(parent.path());
         let report = check(&path, Some(&log)).unwrap();
-        assert!(report.contains("log of member 2 of cluster 1") && report.ends_with("sound\n"), "{report}");
+        assert!(report.contains("WAL of member 2 of cluster 1") && report.ends_with("intact\n"), "{report}");
         assert_eq!(names(parent.path()), before);
         assert_eq!(fs::read(path.join("index.db")).unwrap(), index);
         cut(&path, Some(&log)).unwrap();

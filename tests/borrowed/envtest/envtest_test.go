@@ -1,5 +1,7 @@
-// Package envtest starts a real kube-apiserver on the server under test the way that controller-runtime's envtest does
-// it: as a program called etcd beside kube-apiserver, with envtest's own flags. run.sh says where they are.
+// Package envtest runs a real kube-apiserver on the server under test.
+//
+// controller-runtime's envtest starts the programs "etcd" and "kube-apiserver" from one directory, with its
+// own choice of flags. run.sh prepares that directory and links "etcd" to the server under test.
 package envtest
 
 import (
@@ -20,8 +22,8 @@ import (
 )
 
 const (
-	objects = 100
-	waitMax = 60 * time.Second
+	objects     = 100
+	testTimeout = 60 * time.Second
 )
 
 var widgetKind = schema.GroupVersionKind{Group: "kontiki.test", Version: "v1", Kind: "Widget"}
@@ -46,7 +48,7 @@ func widgetDefinition() *apiextensionsv1.CustomResourceDefinition {
 	}
 }
 
-// TestAPIServer creates, changes, lists in pages, watches and deletes objects of a built-in and of a custom resource.
+// TestAPIServer creates, updates, lists, watches and deletes objects of a built-in and a custom resource.
 func TestAPIServer(t *testing.T) {
 	environment := &envtest.Environment{CRDs: []*apiextensionsv1.CustomResourceDefinition{widgetDefinition()}}
 	config, err := environment.Start()
@@ -63,7 +65,7 @@ func TestAPIServer(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), waitMax)
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 
 	t.Run("configmaps", func(t *testing.T) {
@@ -96,42 +98,43 @@ func TestAPIServer(t *testing.T) {
 	})
 }
 
-// lifecycle takes objects of one kind through all that an API server asks of its store, and counts what a watch tells.
+// lifecycle creates, updates, lists in pages and deletes objects of one kind, and checks that a watch reports
+// each change.
 func lifecycle(ctx context.Context, t *testing.T, api client.WithWatch, list client.ObjectList, object func(string) client.Object) {
-	mine := client.MatchingLabels{"by": "kontiki"}
-	watcher, err := api.Watch(ctx, list, client.InNamespace("default"), mine)
+	labels := client.MatchingLabels{"by": "kontiki"}
+	watcher, err := api.Watch(ctx, list, client.InNamespace("default"), labels)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer watcher.Stop()
-	var made []client.Object
+	var created []client.Object
 	for number := range objects {
-		one := object(fmt.Sprintf("object-%03d", number))
-		one.SetLabels(mine)
-		if err := api.Create(ctx, one); err != nil {
+		item := object(fmt.Sprintf("object-%03d", number))
+		item.SetLabels(labels)
+		if err := api.Create(ctx, item); err != nil {
 			t.Fatal(err)
 		}
-		made = append(made, one)
+		created = append(created, item)
 	}
 	if err := api.Create(ctx, object("object-000")); !apierrors.IsAlreadyExists(err) {
-		t.Errorf("a second create: %v", err)
+		t.Errorf("creating an existing object: got %v, want AlreadyExists", err)
 	}
 
-	stale := made[0].DeepCopyObject().(client.Object)
-	for _, one := range made {
-		one.SetAnnotations(map[string]string{"changed": "yes"})
-		if err := api.Update(ctx, one); err != nil {
+	stale := created[0].DeepCopyObject().(client.Object)
+	for _, item := range created {
+		item.SetAnnotations(map[string]string{"changed": "yes"})
+		if err := api.Update(ctx, item); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if err := api.Update(ctx, stale); !apierrors.IsConflict(err) {
-		t.Errorf("an update of an old version: %v", err)
+		t.Errorf("updating a stale version: got %v, want Conflict", err)
 	}
 
 	pages, next, found := 0, "", 0
 	for {
 		page := list.DeepCopyObject().(client.ObjectList)
-		err := api.List(ctx, page, client.InNamespace("default"), mine, client.Limit(objects/4), client.Continue(next))
+		err := api.List(ctx, page, client.InNamespace("default"), labels, client.Limit(objects/4), client.Continue(next))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -142,28 +145,28 @@ func lifecycle(ctx context.Context, t *testing.T, api client.WithWatch, list cli
 		}
 	}
 	if found != objects || pages != 4 {
-		t.Errorf("%d objects in %d pages", found, pages)
+		t.Errorf("listed %d objects in %d pages, want %d in 4", found, pages, objects)
 	}
 
-	for _, one := range made {
-		if err := api.Delete(ctx, one); err != nil {
+	for _, item := range created {
+		if err := api.Delete(ctx, item); err != nil {
 			t.Fatal(err)
 		}
 	}
-	told := map[watch.EventType]int{}
-	for told[watch.Deleted] < objects {
+	eventCounts := map[watch.EventType]int{}
+	for eventCounts[watch.Deleted] < objects {
 		select {
 		case event, open := <-watcher.ResultChan():
 			if !open {
-				t.Fatalf("the watch ended after %v", told)
+				t.Fatalf("the watch closed early; events by type: %v", eventCounts)
 			}
-			told[event.Type]++
+			eventCounts[event.Type]++
 		case <-ctx.Done():
-			t.Fatalf("the watch told only %v", told)
+			t.Fatalf("timed out waiting for watch events; events by type: %v", eventCounts)
 		}
 	}
-	if told[watch.Added] != objects || told[watch.Modified] != objects || len(told) != 3 {
-		t.Errorf("the watch told %v", told)
+	if eventCounts[watch.Added] != objects || eventCounts[watch.Modified] != objects || len(eventCounts) != 3 {
+		t.Errorf("unexpected numbers of watch events by type: %v", eventCounts)
 	}
 }
 
@@ -174,6 +177,6 @@ func count(t *testing.T, list client.ObjectList) int {
 	case *unstructured.UnstructuredList:
 		return len(list.Items)
 	}
-	t.Fatalf("%T is unknown here", list)
+	t.Fatalf("unsupported list type %T", list)
 	return 0
 }

@@ -1,7 +1,11 @@
 #!/usr/bin/env bash
-# A real kube-apiserver on the server under test, started by controller-runtime's envtest. The API server is built from
-# its Go module: no binaries of others are downloaded. Eight minutes the first time, and 2 GiB of build cache.
-#   run.sh [--reference | SUBJECT]     real etcd 3.6, or default $KONTIKI_BIN or target/release/kontiki
+# Runs a real kube-apiserver on the server under test, using controller-runtime's envtest.
+#
+#   run.sh [--reference | SUBJECT]
+#
+# SUBJECT is the server program, by default $KONTIKI_BIN or target/release/kontiki. --reference uses etcd 3.6.
+# kube-apiserver is built from its Go module, so no binary is downloaded. The first run takes about eight
+# minutes and 2 GiB of build cache.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../../.." && pwd)
@@ -13,7 +17,7 @@ if [ "$subject" = --reference ]; then
   bash "$root/tests/borrowed/get-etcd.sh"
 fi
 command -v go >/dev/null || { echo "run.sh needs Go (https://go.dev/dl)" >&2; exit 1; }
-[ -x "$subject" ] || { echo "$subject is no program: cargo build --release -p kontiki" >&2; exit 1; }
+[ -x "$subject" ] || { echo "$subject is not executable; run cargo build --release -p kontiki" >&2; exit 1; }
 subject=$(realpath "$subject")
 
 cd "$here"

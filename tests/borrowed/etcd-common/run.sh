@@ -1,20 +1,26 @@
 #!/usr/bin/env bash
-# etcd's own tests/common, its end-to-end way: the server under test as bin/etcd, driven by real etcdctl, with one and
-# three members, plain and with every kind of TLS. skips.tsv names what the server cannot pass.
-#   run.sh [--reference | SUBJECT]     real etcd 3.6, or default $KONTIKI_BIN or target/release/kontiki
-# Ports 20000 and up are fixed, so it runs in network namespaces of its own where the system allows them. Tests that change
-# members mostly wait for seconds to pass: each has a namespace to itself, and does that beside the others.
+# Runs etcd's own tests/common suite in end-to-end mode against the server under test.
+#
+#   run.sh [--reference | SUBJECT]
+#
+# SUBJECT is the server program, by default $KONTIKI_BIN or target/release/kontiki. --reference uses etcd 3.6.
+# The suite drives the server with etcdctl, with one and three members, without TLS and with each TLS
+# configuration. skips.tsv lists the tests to skip.
+#
+# The suite uses fixed ports from 20000 up, so it runs in private network namespaces if the system allows that.
+# The membership tests spend most of their time sleeping. Each gets its own namespace and runs in parallel with
+# the rest.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../../.." && pwd)
 bin="$root/tests/borrowed/bin"
 module=go.etcd.io/etcd/tests/v3
-waiting=(TestMemberAdd TestMemberRemove)
+parallel_tests=(TestMemberAdd TestMemberRemove)
 
 side=kontiki subject=${1:-${KONTIKI_BIN:-$root/target/release/kontiki}}
 bash "$root/tests/borrowed/get-etcd.sh"
 if [ "$subject" = --reference ]; then side=etcd subject="$bin/etcd36/etcd"; fi
-[ -x "$subject" ] || { echo "$subject is no program: cargo build --release -p kontiki" >&2; exit 1; }
+[ -x "$subject" ] || { echo "$subject is not executable; run cargo build --release -p kontiki" >&2; exit 1; }
 subject=$(realpath "$subject")
 
 cd "$here"
@@ -36,20 +42,20 @@ export TMPDIR="$scratch"
 isolated=(unshare --net)
 if [ "$(id -u)" != 0 ]; then isolated+=(--map-root-user); fi
 if ! "${isolated[@]}" ip link set lo up 2>/dev/null; then
-  echo "no network namespace: the tests take ports of this system, and each other's time"
+  echo "cannot create a network namespace; the tests will use the host's ports and run one at a time"
   isolated=()
 fi
 
-run() { # NAME ARGUMENT...: output in LOGS/NAME.log
+run() { # NAME ARGUMENT...: runs the test program and writes its output to $logs/NAME.log
   local inside=("${isolated[@]}")
   if [ "${#inside[@]}" != 0 ]; then inside+=(bash -c 'ip link set lo up && exec "$@"' isolated); fi
   (cd "$source/common" && "${inside[@]}" "$program" -bin-dir "$scratch/bin" -test.v=test2json -test.timeout 30m \
     "${@:2}") >"$logs/$1.log" 2>&1 || true
 }
 
-skips=$(printf '^%s$|' "${waiting[@]}")
+skips=$(printf '^%s$|' "${parallel_tests[@]}")
 if [ "$side" = kontiki ]; then skips+=$(awk -F '\t' '!/^#/ { print $1 }' skips.tsv | paste -sd '|'); fi
-for name in "${waiting[@]}"; do
+for name in "${parallel_tests[@]}"; do
   run "$name" -test.run "^$name\$" &
   if [ "${#isolated[@]}" = 0 ]; then wait; fi
 done

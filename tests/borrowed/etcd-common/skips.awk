@@ -1,27 +1,30 @@
-# Tells of skips.tsv, read first, and of the leaves read after it. Matches as -test.skip does: a name matches if its
-# first elements do, one by one.
-#   -v side=etcd: all ran, and each line must hold as many as it says; otherwise those of skips.tsv did not run
+# Summarizes a run of etcd's tests/common, and fails if a test failed or the total is wrong.
+#
+#   awk -v side=SIDE -v all=TOTAL -f skips.awk skips.tsv LEAVES
+#
+# LEAVES is the output of ../leaves.awk. With side=etcd, no pattern was skipped, and each pattern of skips.tsv
+# must match as many tests as its line states. Otherwise the tests in skips.tsv are counted as skipped.
 
 BEGIN { FS = "\t" }
 
 FILENAME == ARGV[1] {
-  if ($0 !~ /^#/) { pattern[++lines] = $1; promised[lines] = $2; reasons[$3] += $2 }
+  if ($0 !~ /^#/) { pattern[++lines] = $1; expected[lines] = $2; reasons[$3] += $2 }
   next
 }
 
 {
-  for (line = 1; line <= lines && !holds(pattern[line], $3); line++) ;
-  held[line]++
+  for (line = 1; line <= lines && !matches(pattern[line], $3); line++) ;
+  matched[line]++
   count[$1]++
-  if ($1 == "fail") { print "FAILED " $3 " after " $2 " s"; bad++ }
+  if ($1 == "fail") { print "FAILED " $3 " after " $2 " s"; problems++ }
 }
 
 END {
   for (reason in reasons) { skipped += reasons[reason]; list = list ", " reasons[reason] " " reason }
   if (side == "etcd") {
-    for (line = 1; line <= lines; line++) if (held[line] != promised[line]) {
-      print pattern[line] " holds " held[line] + 0 " tests, not " promised[line]
-      bad++
+    for (line = 1; line <= lines; line++) if (matched[line] != expected[line]) {
+      print pattern[line] " matches " matched[line] + 0 " tests, expected " expected[line]
+      problems++
     }
     skipped = 0
     list = ""
@@ -29,15 +32,17 @@ END {
   skipped += count["skip"]
   printf "etcd-common, %s: %d passed, %d failed, %d skipped%s\n", side, count["pass"], count["fail"], skipped, list
   if (count["pass"] + count["fail"] + skipped != all) {
-    print count["pass"] + count["fail"] + skipped " tests, not " all
-    bad++
+    print count["pass"] + count["fail"] + skipped " tests in total, expected " all
+    problems++
   }
-  exit bad > 0
+  exit problems > 0
 }
 
-function holds(pattern, name,    wanted, element, depth, at) {
-  depth = split(pattern, wanted, "/")
+# Matches like go test's -skip flag: each slash-separated element of the pattern must match the corresponding
+# element of the test name.
+function matches(pattern, name,    parts, element, depth, i) {
+  depth = split(pattern, parts, "/")
   if (split(name, element, "/") < depth) return 0
-  for (at = 1; at <= depth; at++) if (element[at] !~ wanted[at]) return 0
+  for (i = 1; i <= depth; i++) if (element[i] !~ parts[i]) return 0
   return 1
 }

@@ -1,8 +1,12 @@
 #!/usr/bin/env bash
-# Kubernetes' own tests of its storage layer (etcd3, the watch cache, and what is built on them), each test on a new
-# server under test. known.tsv names the tests that may fail; a test in it that passes is an error too.
-#   run.sh [--reference | SUBJECT]     real etcd 3.6, or default $KONTIKI_BIN or target/release/kontiki
-# ONLY=REGEX runs the tests whose names match (-test.run), and then known.tsv may list more than fails.
+# Runs Kubernetes' tests of its storage layer (etcd3, the watch cache, and the packages built on them) against
+# the server under test. Each test gets a new server process.
+#
+#   [ONLY=REGEX] run.sh [--reference | SUBJECT]
+#
+# SUBJECT is the server program, by default $KONTIKI_BIN or target/release/kontiki. --reference uses etcd 3.6.
+# known.tsv lists the expected failures; the run also fails if one of those passes or does not run.
+# ONLY is passed to -test.run. When it is set, expected failures that did not run are not reported.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../../.." && pwd)
@@ -15,10 +19,10 @@ if [ "$subject" = --reference ]; then
   bash "$root/tests/borrowed/get-etcd.sh"
 fi
 command -v go >/dev/null || { echo "run.sh needs Go (https://go.dev/dl)" >&2; exit 1; }
-[ -x "$subject" ] || { echo "$subject is no program: cargo build --release -p kontiki" >&2; exit 1; }
+[ -x "$subject" ] || { echo "$subject is not executable; run cargo build --release -p kontiki" >&2; exit 1; }
 subject=$(realpath "$subject")
 
-# A copy of the module, with our server in the place of the embedded one.
+# Copy the apiserver module, and replace the file that starts an embedded etcd with one that starts a process.
 read -r version source < <(cd "$here" && go mod download k8s.io/apiserver &&
   go list -m -f '{{.Version}} {{.Dir}}' k8s.io/apiserver)
 built="$bin/kubernetes/$version"
@@ -52,15 +56,15 @@ for package in "${packages[@]}"; do
   echo "$package: $(wc -l <"$log.leaves") tests in $((SECONDS - started)) s"
 done
 
-cat "$logs"/*.leaves | awk -F '\t' -v side="$side" -v some="${ONLY:+1}" '
+cat "$logs"/*.leaves | awk -F '\t' -v side="$side" -v filtered="${ONLY:+1}" '
   NR == FNR { if ($0 !~ /^#/ && ($1 == "both" || $1 == side)) known[$2 "\t" $3] = $4; next }
   { test = $1 "\t" $4; count[$2]++; found[test] = $2 }
-  $2 == "fail" && !(test in known) { print "FAILED " test " after " $3 " s"; bad++ }
-  $2 != "fail" && test in known { print "PASSED " test ", which is known to fail: " known[test]; bad++ }
+  $2 == "fail" && !(test in known) { print "FAILED " test " after " $3 " s"; problems++ }
+  $2 != "fail" && test in known { print "PASSED " test ", which is listed as an expected failure: " known[test]; problems++ }
   $2 == "fail" && test in known { allowed++ }
   END {
-    for (test in known) if (!some && !(test in found)) { print "MISSING " test; bad++ }
+    for (test in known) if (!filtered && !(test in found)) { print "MISSING " test; problems++ }
     printf "kubernetes, %s: %d passed, %d failed (%d of them known), %d skipped\n",
       side, count["pass"], count["fail"], allowed, count["skip"]
-    exit bad > 0 || count["pass"] == 0
+    exit problems > 0 || count["pass"] == 0
   }' "$here/known.tsv" - || { echo "logs: $logs" >&2; exit 1; }

@@ -1,7 +1,12 @@
-// Whether the calls in a file are linearizable, by porcupine's search: it knows nothing of revisions, which the check
-// itself goes by.
+// Command porcupine checks whether a history of calls is linearizable, using the Porcupine library.
 //
-// Each line is a call of one key, in JSON. The store is one register a key, for linearizability is of single objects.
+// It is an independent second opinion for `process cluster`, whose own checker orders calls by revision.
+// Porcupine ignores revisions and searches for a valid order instead.
+//
+// The history is read from standard input, as one JSON object per call. Each call touches one key.
+// Linearizability is a property of single objects, so each key is checked separately as a register.
+// The exit status is 1 if the history is not linearizable, 2 if it cannot be parsed, and 0 otherwise, which
+// includes a search that timed out.
 package main
 
 import (
@@ -13,37 +18,38 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// call is one line. A value is empty where there is no key.
+// call is one operation of the history. An empty value means that the key does not exist.
 type call struct {
 	Key    string `json:"key"`
 	Client int    `json:"client"`
 	Begun  int64  `json:"begun"`
 	Ended  int64  `json:"ended"`
 	Kind   string `json:"kind"` // write, read or swap
-	// What is written.
+	// Value is the value that a write or a successful swap stores.
 	Value string `json:"value"`
-	// What must be there for a swap to succeed.
+	// From is the value that the key must have for a swap to succeed.
 	From string `json:"from"`
-	// What was read, by a read or by a swap that was refused.
+	// Found is the value returned by a read or by a failed swap.
 	Found string `json:"found"`
-	// Whether a swap was refused.
+	// Refused is true if the comparison of a swap failed.
 	Refused bool `json:"refused"`
 }
 
-// searchMax bounds the search: it can take for ever.
-const searchMax = time.Minute
+// searchTimeout limits the search, which can take exponential time.
+const searchTimeout = time.Minute
 
+// step returns whether a call is valid for the register's current value, and the value after the call.
 func step(state, input, _ any) (bool, any) {
-	at, c := state.(string), input.(call)
+	current, c := state.(string), input.(call)
 	switch {
 	case c.Kind == "write":
 		return true, c.Value
 	case c.Kind == "read":
-		return at == c.Found, at
+		return current == c.Found, current
 	case c.Refused:
-		return at != c.From && at == c.Found, at
+		return current != c.From && current == c.Found, current
 	default:
-		return at == c.From, c.Value
+		return current == c.From, c.Value
 	}
 }
 
@@ -65,7 +71,7 @@ func main() {
 	for decoder := json.NewDecoder(os.Stdin); decoder.More(); {
 		var c call
 		if err := decoder.Decode(&c); err != nil {
-			fmt.Println("not a history:", err)
+			fmt.Println("cannot parse the history:", err)
 			os.Exit(2)
 		}
 		history = append(history, porcupine.Operation{ClientId: c.Client, Input: c, Call: c.Begun, Return: c.Ended})
@@ -75,7 +81,7 @@ func main() {
 		Init:      func() any { return "" },
 		Step:      step,
 	}
-	result := porcupine.CheckOperationsTimeout(model, history, searchMax)
+	result := porcupine.CheckOperationsTimeout(model, history, searchTimeout)
 	fmt.Println(len(history), "calls:", result)
 	if result == porcupine.Illegal {
 		os.Exit(1)

@@ -1,6 +1,9 @@
-// Command clients drives one server with etcd's own Go client and checks every answer. It prints "ok" at the end,
-// or what is wrong and exits 1. Usage: clients HOST:PORT; the store must be new, and someone must restart the server
-// when told (tests/clients/run.sh).
+// Command clients tests one server with etcd's own Go client.
+//
+// Usage: clients HOST:PORT
+//
+// The server must be empty. The program prints "ok" on success. Otherwise it prints the failure and exits with
+// status 1. Run it through tests/clients/run.sh, which restarts the server when the program requests that.
 package main
 
 import (
@@ -16,19 +19,19 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-const callMax = 10 * time.Second
+const callTimeout = 10 * time.Second
 
 func main() {
 	if len(os.Args) != 2 {
 		fmt.Fprintln(os.Stderr, "usage: clients HOST:PORT")
 		os.Exit(2)
 	}
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{os.Args[1]}, DialTimeout: callMax})
+	client, err := clientv3.New(clientv3.Config{Endpoints: []string{os.Args[1]}, DialTimeout: callTimeout})
 	if err != nil {
-		fail("open: %v", err)
+		fail("cannot create the client: %v", err)
 	}
 	defer client.Close()
-	ctx, cancel := context.WithTimeout(context.Background(), 10*callMax)
+	ctx, cancel := context.WithTimeout(context.Background(), 10*callTimeout)
 	defer cancel()
 	for _, check := range []func(context.Context, *clientv3.Client){
 		putAndGet, ranges, sorts, revisions, deletes, transactions, compaction, failures, large, concurrent, status, members,
@@ -41,7 +44,7 @@ func main() {
 }
 
 func fail(format string, args ...any) {
-	fmt.Printf("WRONG: "+format+"\n", args...)
+	fmt.Printf("FAILED: "+format+"\n", args...)
 	os.Exit(1)
 }
 
@@ -58,7 +61,7 @@ func equal[T comparable](what string, got, want T) {
 	}
 }
 
-// keys gives the keys of a response as one string.
+// keys returns the keys of a response, separated by spaces.
 func keys(response *clientv3.GetResponse) string {
 	var all []string
 	for _, kv := range response.Kvs {
@@ -95,7 +98,7 @@ func ranges(ctx context.Context, c *clientv3.Client) {
 	equal("count of limited", limited.Count, int64(3))
 	count := must(c.Get(ctx, "r/", clientv3.WithPrefix(), clientv3.WithCountOnly()))
 	equal("count", count.Count, int64(3))
-	equal("kvs of count", len(count.Kvs), 0)
+	equal("kvs of a count-only response", len(count.Kvs), 0)
 	keysOnly := must(c.Get(ctx, "r/", clientv3.WithPrefix(), clientv3.WithKeysOnly()))
 	equal("keys only", len(keysOnly.Kvs[0].Value), 0)
 }

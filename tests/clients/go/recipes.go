@@ -13,7 +13,7 @@ import (
 	recipe "go.etcd.io/etcd/client/v3/experimental/recipes"
 )
 
-// sessions opens n sessions, and gives what closes them.
+// sessions opens n sessions and returns them, with a function that closes them all.
 func sessions(c *clientv3.Client, n int) ([]*concurrency.Session, func()) {
 	var all []*concurrency.Session
 	for range n {
@@ -26,8 +26,8 @@ func sessions(c *clientv3.Client, n int) ([]*concurrency.Session, func()) {
 	}
 }
 
-// together runs work(0) to work(n-1) at the same time, until all have ended.
-func together(n int, work func(int)) {
+// concurrently runs work(0) to work(n-1) in separate goroutines and waits for all of them.
+func concurrently(n int, work func(int)) {
 	var group sync.WaitGroup
 	for i := range n {
 		group.Go(func() { work(i) })
@@ -46,29 +46,29 @@ func session(ctx context.Context, c *clientv3.Client) {
 	<-watch
 	must(c.Put(ctx, "se/orphan", "v", clientv3.WithLease(orphan.Lease())))
 	orphan.Orphan()
-	equal("an orphan's key", events(watch, 2), "PUT se/orphan=v, DELETE se/orphan=")
+	equal("events for the key of an orphaned session", events(watch, 2), "PUT se/orphan=v, DELETE se/orphan=")
 }
 
 func mutex(ctx context.Context, c *clientv3.Client) {
 	const owners, rounds = 5, 10
 	all, closeAll := sessions(c, owners)
 	defer closeAll()
-	// Only the mutex keeps increments from being lost.
+	// The increments are not atomic, so some would be lost if the mutex did not work.
 	must(c.Put(ctx, "mx/count", "0"))
-	together(owners, func(owner int) {
+	concurrently(owners, func(owner int) {
 		mutex := concurrency.NewMutex(all[owner], "mx/lock")
 		for range rounds {
 			must(0, mutex.Lock(ctx))
 			count := must(strconv.Atoi(string(must(c.Get(ctx, "mx/count")).Kvs[0].Value)))
 			response := must(c.Txn(ctx).If(mutex.IsOwner()).Then(clientv3.OpPut("mx/count", strconv.Itoa(count+1))).Commit())
-			equal("the owner of the lock", response.Succeeded, true)
+			equal("the mutex is still held", response.Succeeded, true)
 			must(0, mutex.Unlock(ctx))
 		}
 	})
 	equal("increments", string(must(c.Get(ctx, "mx/count")).Kvs[0].Value), strconv.Itoa(owners*rounds))
 	first, second := concurrency.NewMutex(all[0], "mx/try"), concurrency.NewMutex(all[1], "mx/try")
 	must(0, first.TryLock(ctx))
-	equal("try what is locked", errors.Is(second.TryLock(ctx), concurrency.ErrLocked), true)
+	equal("TryLock on a held mutex fails with ErrLocked", errors.Is(second.TryLock(ctx), concurrency.ErrLocked), true)
 	must(0, first.Unlock(ctx))
 	must(0, second.TryLock(ctx))
 }
@@ -97,7 +97,7 @@ func election(ctx context.Context, c *clientv3.Client) {
 	must(0, first.Resign(ctx))
 	must(0, <-won)
 	equal("observed", string((<-observed).Kvs[0].Value), "two")
-	equal("a proclamation of who resigned", errors.Is(first.Proclaim(ctx, "three"), concurrency.ErrElectionNotLeader), true)
+	equal("Proclaim fails after Resign", errors.Is(first.Proclaim(ctx, "three"), concurrency.ErrElectionNotLeader), true)
 }
 
 func stm(ctx context.Context, c *clientv3.Client) {
@@ -109,7 +109,7 @@ func stm(ctx context.Context, c *clientv3.Client) {
 		for n := range accounts {
 			must(c.Put(ctx, account(n), "100"))
 		}
-		together(tellers, func(teller int) {
+		concurrently(tellers, func(teller int) {
 			for n := range transfers {
 				from, to := account(teller+n), account(teller+2*n+1)
 				must(concurrency.NewSTM(c, func(s concurrency.STM) error {
@@ -143,7 +143,7 @@ func queues(ctx context.Context, c *clientv3.Client) {
 	}
 	all, closeAll := sessions(c, 2)
 	defer closeAll()
-	together(len(all), func(n int) {
+	concurrently(len(all), func(n int) {
 		barrier := recipe.NewDoubleBarrier(all[n], "barrier", len(all))
 		must(0, barrier.Enter())
 		must(0, barrier.Leave())

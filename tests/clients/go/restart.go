@@ -12,12 +12,12 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 )
 
-var answers = bufio.NewReader(os.Stdin)
+var stdin = bufio.NewReader(os.Stdin)
 
-// restart has the server killed and started again by who started this program, and waits until it serves.
+// restart requests a server restart from run.sh and waits until the server responds again.
 func restart(ctx context.Context, c *clientv3.Client) {
 	fmt.Println("restart")
-	must(answers.ReadString('\n'))
+	must(stdin.ReadString('\n'))
 	for {
 		if _, err := c.Get(ctx, "any"); err == nil {
 			return
@@ -42,7 +42,7 @@ func watchOverRestart(ctx context.Context, c *clientv3.Client) {
 	for n := range writes {
 		put(fmt.Sprintf("wr/%d", n), "before")
 	}
-	// What the watch has not read yet is cut off.
+	// The restart discards any events that the client has not received yet, so the watch must resume.
 	restart(ctx, c)
 	for n := range writes {
 		put(fmt.Sprintf("wr/%d", n), "after")
@@ -58,16 +58,16 @@ func leaseOverRestart(ctx context.Context, c *clientv3.Client) {
 	lease := must(c.Grant(ctx, 1000)).ID
 	must(c.Put(ctx, "lr/a", "v", clientv3.WithLease(lease)))
 	restart(ctx, c)
-	left := must(c.TimeToLive(ctx, lease, clientv3.WithAttachedKeys()))
-	equal("granted TTL", left.GrantedTTL, int64(1000))
-	equal("time left", left.TTL > 900 && left.TTL <= 1000, true)
-	equal("attached keys", fmt.Sprintf("%s", left.Keys), "[lr/a]")
+	remaining := must(c.TimeToLive(ctx, lease, clientv3.WithAttachedKeys()))
+	equal("granted TTL", remaining.GrantedTTL, int64(1000))
+	equal("remaining TTL is in range", remaining.TTL > 900 && remaining.TTL <= 1000, true)
+	equal("attached keys", fmt.Sprintf("%s", remaining.Keys), "[lr/a]")
 	must(c.Revoke(ctx, lease))
-	// Longer than the session would live if it were not kept alive.
+	// Sleep longer than the session's TTL, so that the session survives only if keep-alives have resumed.
 	time.Sleep(6 * time.Second)
 	select {
 	case <-session.Done():
-		fail("the session ended with the server")
+		fail("the session did not survive the server restart")
 	default:
 	}
 	equal("keys", keys(must(c.Get(ctx, "lr/", clientv3.WithPrefix()))), "lr/session")

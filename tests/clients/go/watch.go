@@ -10,7 +10,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// events reads n events of a watch, one text each.
+// events reads at least n events from a watch and returns their descriptions, separated by commas.
 func events(watch clientv3.WatchChan, n int) string {
 	var all []string
 	for len(all) < n {
@@ -26,8 +26,8 @@ func events(watch clientv3.WatchChan, n int) string {
 				}
 				all = append(all, text)
 			}
-		case <-time.After(callMax):
-			fail("%d events, then nothing: %v", len(all), all)
+		case <-time.After(callTimeout):
+			fail("timed out after %d watch events: %v", len(all), all)
 		}
 	}
 	return strings.Join(all, ", ")
@@ -71,7 +71,7 @@ func manyWatches(ctx context.Context, c *clientv3.Client) {
 		must(c.Put(ctx, fmt.Sprintf("mw/%d", n), "v"))
 	}
 	for n, watch := range watchers {
-		equal("own event", events(watch, 1), fmt.Sprintf("PUT mw/%d=v", n))
+		equal("event of the watched key", events(watch, 1), fmt.Sprintf("PUT mw/%d=v", n))
 	}
 }
 

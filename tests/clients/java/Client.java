@@ -32,16 +32,18 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Collectors;
 
 /**
- * Drives one server with jetcd. Prints "ok" at the end, or what is wrong and exits 1. Usage: Client HOST:PORT; the
- * store must be new, and someone must restart the server when told (tests/clients/run.sh).
+ * Tests one server with the jetcd client. Usage: Client HOST:PORT
+ *
+ * <p>The server must be empty. The program prints "ok" on success. Otherwise it prints the failure and exits
+ * with status 1. Run it through tests/clients/run.sh, which restarts the server when the program requests that.
  */
 public final class Client {
-  private static final long CALL_MAX = 10;
+  private static final long CALL_TIMEOUT_SECONDS = 10;
   private static final int WRITES = 100;
-  /** The shortest that etcd grants with its default timeouts, in seconds. */
+  /** The minimum lease TTL in seconds that etcd grants with its default election timeout. */
   private static final long TTL = 2;
 
-  private final BufferedReader answers = new BufferedReader(new InputStreamReader(System.in, UTF_8));
+  private final BufferedReader stdin = new BufferedReader(new InputStreamReader(System.in, UTF_8));
   private final io.etcd.jetcd.Client client;
 
   private Client(String endpoint) {
@@ -67,7 +69,7 @@ public final class Client {
   }
 
   private static void fail(String what) {
-    System.out.println("WRONG: " + what);
+    System.out.println("FAILED: " + what);
     System.exit(1);
   }
 
@@ -78,7 +80,7 @@ public final class Client {
   }
 
   private static <T> T await(CompletableFuture<T> call) throws Exception {
-    return call.get(CALL_MAX, SECONDS);
+    return call.get(CALL_TIMEOUT_SECONDS, SECONDS);
   }
 
   private static ByteSequence bytes(String text) {
@@ -103,11 +105,11 @@ public final class Client {
     return pair.getKey().toString(UTF_8) + "=" + pair.getValue().toString(UTF_8) + " at " + pair.getModRevision();
   }
 
-  /** Has the server killed and started again, and waits until it serves. */
+  /** Requests a server restart from run.sh and waits until the server responds again. */
   private void restartServer() throws Exception {
     System.out.println("restart");
-    answers.readLine();
-    for (long end = System.nanoTime() + SECONDS.toNanos(CALL_MAX); ; Thread.sleep(50)) {
+    stdin.readLine();
+    for (long end = System.nanoTime() + SECONDS.toNanos(CALL_TIMEOUT_SECONDS); ; Thread.sleep(50)) {
       try {
         await(client.getKVClient().get(bytes("any")));
         return;
@@ -119,17 +121,17 @@ public final class Client {
     }
   }
 
-  /** The events of a prefix from a revision on, each as text. */
+  /** Watches a prefix from a given revision and collects the events as text. */
   private final class Events implements Watch.Listener, AutoCloseable {
     private final BlockingQueue<String> events = new LinkedBlockingQueue<>();
     private final CountDownLatch created = new CountDownLatch(1);
-    private final AtomicInteger breaks = new AtomicInteger();
+    private final AtomicInteger disconnects = new AtomicInteger();
     private final Watch.Watcher watcher;
 
     Events(String prefix, long revision) throws Exception {
       var option = WatchOption.builder().isPrefix(true).withRevision(revision).withCreateNotify(true).build();
       watcher = client.getWatchClient().watch(bytes(prefix), option, this);
-      equal("watch created", created.await(CALL_MAX, SECONDS), true);
+      equal("watch created", created.await(CALL_TIMEOUT_SECONDS, SECONDS), true);
     }
 
     @Override
@@ -142,11 +144,11 @@ public final class Client {
       }
     }
 
-    /** Told of a break, and not of its end: the client goes on by itself. */
+    /** Called when the stream disconnects. The watch stays active, because jetcd reconnects automatically. */
     @Override
     public void onError(Throwable error) {
-      equal("how the watch breaks", ((EtcdException) error).getErrorCode(), ErrorCode.UNAVAILABLE);
-      breaks.incrementAndGet();
+      equal("error code of a disconnected watch", ((EtcdException) error).getErrorCode(), ErrorCode.UNAVAILABLE);
+      disconnects.incrementAndGet();
     }
 
     @Override
@@ -155,9 +157,9 @@ public final class Client {
     List<String> take(int count) throws Exception {
       var taken = new ArrayList<String>();
       while (taken.size() < count) {
-        String event = events.poll(2 * CALL_MAX, SECONDS);
+        String event = events.poll(2 * CALL_TIMEOUT_SECONDS, SECONDS);
         if (event == null) {
-          fail(count + " events wanted, there are " + taken);
+          fail("timed out waiting for " + count + " events; got " + taken);
         }
         taken.add(event);
       }
@@ -167,7 +169,7 @@ public final class Client {
     @Override
     public void close() {
       watcher.close();
-      equal("events twice", new ArrayList<>(events), List.of());
+      equal("unexpected extra events", new ArrayList<>(events), List.of());
     }
   }
 
@@ -178,11 +180,11 @@ public final class Client {
     var prefix = GetOption.builder().isPrefix(true).build();
     equal("pairs", get("pg/", prefix), List.of("pg/a=2 at " + (first + 1), "pg/b=\u0000\u00fc at " + (first + 2)));
     var before = GetOption.builder().withRevision(first).build();
-    equal("the revision before", get("pg/a", before), List.of("pg/a=1 at " + first));
+    equal("read at an earlier revision", get("pg/a", before), List.of("pg/a=1 at " + first));
     equal("missing", get("pg/none", GetOption.DEFAULT), List.of());
     try {
       get("pg/a", GetOption.builder().withRevision(first + 100).build());
-      fail("a revision to come has been read");
+      fail("a read at a future revision succeeded");
     } catch (ExecutionException e) {
       equal("code", Status.fromThrowable(e).getCode(), Status.Code.OUT_OF_RANGE);
     }
@@ -199,7 +201,7 @@ public final class Client {
     try (var events = new Events("w/", first)) {
       for (String value : List.of("before", "after")) {
         if (value.equals("after")) {
-          // What the watch has not read yet is cut off.
+          // The restart discards any events that the client has not received yet, so the watch must resume.
           restartServer();
         }
         for (int n = 0; n < WRITES; n++) {
@@ -210,7 +212,7 @@ public final class Client {
       await(client.getKVClient().delete(bytes("w/0")));
       want.add("DELETE w/0= at " + (first + want.size()));
       equal("events", events.take(want.size()), want);
-      equal("the watch broke", events.breaks.get() > 0, true);
+      equal("the watch was disconnected", events.disconnects.get() > 0, true);
     }
   }
 
@@ -245,13 +247,13 @@ public final class Client {
       String revision = "= at " + (first + 2);
       equal("expiry", events.take(2), List.of("DELETE l/a" + revision, "DELETE l/b" + revision));
       long took = NANOSECONDS.toMillis(System.nanoTime() - closed);
-      equal("not early", took > SECONDS.toMillis(TTL) / 2, true);
+      equal("the lease did not expire early", took > SECONDS.toMillis(TTL) / 2, true);
     }
     var gone = await(client.getLeaseClient().timeToLive(lease, LeaseOption.DEFAULT));
     equal("TTL of an expired lease", gone.getTTL(), -1L);
     try {
       await(client.getLeaseClient().keepAliveOnce(lease));
-      fail("a lease that is gone has been renewed");
+      fail("renewing an expired lease succeeded");
     } catch (ExecutionException e) {
       equal("code", ((EtcdException) e.getCause()).getErrorCode(), ErrorCode.NOT_FOUND);
     }
@@ -269,7 +271,7 @@ public final class Client {
     restartServer();
     var after = await(client.getLeaseClient().timeToLive(lease, LeaseOption.DEFAULT));
     equal("granted", after.getGrantedTTL(), 1000L);
-    equal("time left", after.getTTL() > 900 && after.getTTL() <= 1000, true);
+    equal("remaining TTL is in range", after.getTTL() > 900 && after.getTTL() <= 1000, true);
     equal("keys", keysOf(lease), List.of("lr"));
     await(client.getLeaseClient().revoke(lease));
     equal("after the revocation", get("lr", GetOption.DEFAULT), List.of());

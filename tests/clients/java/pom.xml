@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- What Client.java needs. It is run from its source: java -cp CLASSPATH Client.java -->
+<!-- Dependencies of Client.java, which is run directly from source: java -cp CLASSPATH Client.java -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>kontiki.tests</groupId>

@@ -1,6 +1,7 @@
-// Drives one server with Node's etcd3 client. Prints "ok" at the end, or what is wrong and exits 1.
-// Usage: client.js HOST:PORT; the store must be new, and someone must restart the server when told
-// (tests/clients/run.sh).
+// Tests one server with the etcd3 client for Node.js. Usage: client.js HOST:PORT
+//
+// The server must be empty. The program prints "ok" on success. Otherwise it prints the failure and exits with
+// status 1. Run it through tests/clients/run.sh, which restarts the server when the program requests that.
 'use strict';
 
 const assert = require('node:assert');
@@ -8,18 +9,18 @@ const readline = require('node:readline');
 const { setTimeout: sleep } = require('node:timers/promises');
 const { Etcd3, EtcdLeaseInvalidError } = require('etcd3');
 
-const CALL_MAX = 10_000;
+const CALL_TIMEOUT_MS = 10_000;
 const WRITES = 100;
-// The shortest that etcd grants with its default timeouts, in seconds.
+// The minimum lease TTL in seconds that etcd grants with its default election timeout.
 const TTL = 2;
 
-const answers = readline.createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+const stdinLines = readline.createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 
-// Has the server killed and started again, and waits until it serves.
+// Requests a server restart from run.sh and waits until the server responds again.
 async function restartServer(client) {
   console.log('restart');
-  await answers.next();
-  const end = Date.now() + CALL_MAX;
+  await stdinLines.next();
+  const end = Date.now() + CALL_TIMEOUT_MS;
   for (;;) {
     try {
       return await client.get('any').string();
@@ -34,28 +35,28 @@ async function put(client, key, value) {
   return BigInt((await client.put(key).value(value)).header.revision);
 }
 
-// A watch of a prefix from a revision on; `take` gives its next events, each as text.
+// Watches a prefix from a given revision. `take` returns the next events as text.
 class Watch {
   events = [];
-  breaks = 0;
+  disconnects = 0;
 
   static async open(client, prefix, revision) {
     const watch = new Watch();
     watch.watcher = client.watch().prefix(prefix).startRevision(revision.toString()).watcher();
-    watch.watcher.on('put', kv => watch.note('put', kv));
-    watch.watcher.on('delete', kv => watch.note('delete', kv));
-    watch.watcher.on('disconnected', () => (watch.breaks += 1));
+    watch.watcher.on('put', kv => watch.record('put', kv));
+    watch.watcher.on('delete', kv => watch.record('delete', kv));
+    watch.watcher.on('disconnected', () => (watch.disconnects += 1));
     await new Promise((resolve, reject) => watch.watcher.once('connected', resolve).once('error', reject));
     return watch;
   }
 
-  note(type, kv) {
+  record(type, kv) {
     this.events.push(`${type} ${kv.key}=${kv.value} at ${kv.mod_revision}`);
   }
 
   async take(count) {
-    for (const end = Date.now() + 2 * CALL_MAX; this.events.length < count; await sleep(20)) {
-      assert(Date.now() < end, `${count} events wanted, there are ${this.events}`);
+    for (const end = Date.now() + 2 * CALL_TIMEOUT_MS; this.events.length < count; await sleep(20)) {
+      assert(Date.now() < end, `timed out waiting for ${count} events; got ${this.events}`);
     }
     return this.events.splice(0, count);
   }
@@ -67,7 +68,7 @@ async function putAndGet(client) {
   const bytes = Buffer.from([...Array(256).keys()]);
   await put(client, 'pg/b', bytes);
   assert.deepStrictEqual(await client.getAll().prefix('pg/').buffers(), { 'pg/a': Buffer.from('2'), 'pg/b': bytes });
-  assert.strictEqual(await client.get('pg/a').revision(first.toString()).string(), '1', 'the revision before');
+  assert.strictEqual(await client.get('pg/a').revision(first.toString()).string(), '1', 'read at an earlier revision');
   assert.strictEqual(await client.get('pg/none').string(), null, 'missing');
   await assert.rejects(async () => client.get('pg/a').revision((first + 100n).toString()).string(), /future revision/);
   const create = value => client.if('pg/c', 'Create', '==', 0).then(client.put('pg/c').value(value)).commit();
@@ -86,25 +87,25 @@ async function watchOverRestart(client) {
     }
   };
   await write('before');
-  // What the watch has not read yet is cut off.
+  // The restart discards any events that the client has not received yet, so the watch must resume.
   await restartServer(client);
   await write('after');
   await client.delete().key('w/0');
   want.push(`delete w/0= at ${first + BigInt(want.length)}`);
   assert.deepStrictEqual(await watch.take(want.length), want, 'events');
-  assert(watch.breaks > 0, 'the watch broke');
+  assert(watch.disconnects > 0, 'the restart did not disconnect the watch');
   await watch.watcher.cancel();
-  assert.deepStrictEqual(watch.events, [], 'events twice');
+  assert.deepStrictEqual(watch.events, [], 'unexpected extra events');
 }
 
 async function lease(client) {
   const first = (await put(client, 'other', 'v')) + 1n;
   const watch = await Watch.open(client, 'l/', first);
-  // The client renews it by itself, each third of the TTL.
+  // The client renews the lease automatically, every third of the TTL.
   const lease = client.lease(TTL);
   let renewals = 0;
-  lease.on('keepaliveSucceeded', answer => {
-    assert.strictEqual(answer.TTL, `${TTL}`, 'TTL of a renewal');
+  lease.on('keepaliveSucceeded', response => {
+    assert.strictEqual(response.TTL, `${TTL}`, 'TTL of a renewal');
     renewals += 1;
   });
   await lease.put('l/a').value('v');
@@ -113,13 +114,13 @@ async function lease(client) {
   const ID = await lease.grant();
   const kept = await client.leaseClient.leaseTimeToLive({ ID, keys: true });
   assert.deepStrictEqual(kept.keys.map(String).sort(), ['l/a', 'l/b'], 'keys of a lease that is kept alive');
-  assert(renewals > 3, `${renewals} renewals`);
+  assert(renewals > 3, `only ${renewals} renewals`);
   assert.deepStrictEqual(await watch.take(2), [`put l/a=v at ${first}`, `put l/b=v at ${first + 1n}`]);
   lease.release();
   const released = Date.now();
   const expiry = [`delete l/a= at ${first + 2n}`, `delete l/b= at ${first + 2n}`];
   assert.deepStrictEqual(await watch.take(2), expiry, 'expiry');
-  assert(Date.now() - released > (TTL * 1000) / 2, 'expired early');
+  assert(Date.now() - released > (TTL * 1000) / 2, 'the lease expired early');
   assert.strictEqual((await client.leaseClient.leaseTimeToLive({ ID })).TTL, '-1', 'TTL of an expired lease');
   await assert.rejects(() => lease.keepaliveOnce(), EtcdLeaseInvalidError);
 }
@@ -131,7 +132,7 @@ async function leaseOverRestart(client) {
   await restartServer(client);
   const after = await client.leaseClient.leaseTimeToLive({ ID, keys: true });
   assert.strictEqual(after.grantedTTL, '1000', 'granted');
-  assert(after.TTL > 900 && after.TTL <= 1000, `${after.TTL} seconds left`);
+  assert(after.TTL > 900 && after.TTL <= 1000, `unexpected remaining TTL ${after.TTL}`);
   assert.deepStrictEqual(after.keys.map(String), ['lr'], 'keys');
   await lease.revoke();
   assert.strictEqual(await client.get('lr').string(), null, 'after the revocation');
@@ -148,7 +149,7 @@ async function main() {
 }
 
 main().catch(error => {
-  console.log(`WRONG: ${error.message.replaceAll('\n', ' ')}`);
+  console.log(`FAILED: ${error.message.replaceAll('\n', ' ')}`);
   console.error(error);
   process.exit(1);
 });

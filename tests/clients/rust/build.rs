@@ -1,4 +1,4 @@
-//! Makes tonic's stubs of net/proto, without protoc.
+//! Generates tonic client stubs from `net/proto`, without needing `protoc`.
 
 use std::error::Error;
 

@@ -1,4 +1,7 @@
-//! Whether the simulator finds what it is for: one mistake after the other is compiled in and hunted.
+//! Checks that the simulator detects bugs, by enabling the seeded bugs one at a time.
+//!
+//! A seeded bug is a deliberate fault in the engine or in Raft that exists only with the `seeded-bugs`
+//! feature. [`find_bug`] enables one and tries seeds until a run fails.
 
 use engine::seeded::Bug;
 
@@ -7,20 +10,20 @@ use crate::faults;
 use crate::outcome::Row;
 use crate::seeds;
 
-/// Seeds after which a mistake counts as not found.
+/// Number of seeds to try before a bug is reported as not found.
 pub const SEEDS_MAX: u64 = 2_000;
 
-/// A mistake, wherever it is made.
+/// A seeded bug in either of the crates under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mistake {
-    /// In the engine.
+pub enum SeededBug {
+    /// A bug in the storage engine or the replica.
     Engine(Bug),
-    /// In consensus.
+    /// A bug in the Raft implementation.
     Raft(raft::seeded::Bug),
 }
 
-/// Mistakes of the engine's that need several members.
-const OF_GROUPS: [Bug; 8] = [
+/// Engine bugs that only have an effect in a cluster of several members.
+const CLUSTER_ONLY_BUGS: [Bug; 8] = [
     Bug::ForgetTruncation,
     Bug::ReadAtFollower,
     Bug::ExpireUnled,
@@ -31,38 +34,39 @@ const OF_GROUPS: [Bug; 8] = [
     Bug::TransferWithoutUsers,
 ];
 
-impl Mistake {
-    /// All of them: those that a single member can make first.
-    pub fn all() -> Vec<Mistake> {
-        let of_engine = |of_group: bool| {
-            let chosen = Bug::ALL.iter().filter(move |bug| OF_GROUPS.contains(bug) == of_group);
-            chosen.map(|bug| Mistake::Engine(*bug))
+impl SeededBug {
+    /// Returns all seeded bugs, starting with those that a single member can exhibit.
+    pub fn all() -> Vec<SeededBug> {
+        let engine_bugs = |needs_cluster: bool| {
+            let chosen = Bug::ALL.iter().filter(move |bug| CLUSTER_ONLY_BUGS.contains(bug) == needs_cluster);
+            chosen.map(|bug| SeededBug::Engine(*bug))
         };
-        let of_raft = raft::seeded::Bug::ALL.iter().map(|bug| Mistake::Raft(*bug));
-        of_engine(false).chain(of_engine(true)).chain(of_raft).collect()
+        let raft_bugs = raft::seeded::Bug::ALL.iter().map(|bug| SeededBug::Raft(*bug));
+        engine_bugs(false).chain(engine_bugs(true)).chain(raft_bugs).collect()
     }
 
-    /// Its name.
+    /// Returns the name of the enum variant, which is also the name that `--bugs` accepts.
     pub fn name(self) -> String {
         match self {
-            Mistake::Engine(bug) => format!("{bug:?}"),
-            Mistake::Raft(bug) => format!("{bug:?}"),
+            SeededBug::Engine(bug) => format!("{bug:?}"),
+            SeededBug::Raft(bug) => format!("{bug:?}"),
         }
     }
 
-    /// Whether it takes several members to make it.
-    pub fn is_of_groups(self) -> bool {
+    /// Returns whether the bug only has an effect in a cluster of several members.
+    pub fn needs_cluster(self) -> bool {
         match self {
-            Mistake::Engine(bug) => OF_GROUPS.contains(&bug),
-            Mistake::Raft(_) => true,
+            SeededBug::Engine(bug) => CLUSTER_ONLY_BUGS.contains(&bug),
+            SeededBug::Raft(_) => true,
         }
     }
 
-    fn choose(chosen: Option<Mistake>) {
+    /// Enables `chosen` and disables every other seeded bug.
+    fn enable(chosen: Option<SeededBug>) {
         let (mut engine, mut raft) = (None, None);
         match chosen {
-            Some(Mistake::Engine(bug)) => engine = Some(bug),
-            Some(Mistake::Raft(bug)) => raft = Some(bug),
+            Some(SeededBug::Engine(bug)) => engine = Some(bug),
+            Some(SeededBug::Raft(bug)) => raft = Some(bug),
             None => {}
         }
         engine::seeded::choose(engine);
@@ -70,87 +74,88 @@ impl Mistake {
     }
 }
 
-/// Where a mistake was found.
+/// The first failure that a seeded bug caused.
 #[derive(Clone, Debug)]
-pub struct Find {
-    /// The run that failed.
+pub struct Detection {
+    /// A description of the failing run, including its seed.
     pub case: String,
-    /// What was said.
-    pub what: String,
+    /// The failure message.
+    pub message: String,
 }
 
-impl Find {
-    /// Which check it was that failed.
-    pub fn checker(&self) -> &'static str {
-        let known = CHECKERS.iter().find(|(phrase, _)| self.what.contains(phrase));
-        known.map_or("another", |(_, name)| name)
+impl Detection {
+    /// Returns the name of the check that failed, or `"other"` if the message is not recognized.
+    pub fn failed_check(&self) -> &'static str {
+        let known = CHECK_BY_PHRASE.iter().find(|(phrase, _)| self.message.contains(phrase));
+        known.map_or("other", |(_, name)| name)
     }
 }
 
-/// Words of a verdict, and the check that they come from.
-const CHECKERS: [(&str, &str); 42] = [
+/// Maps a phrase of a failure message to the name of the check that produces it. The first match wins.
+const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("panicked", "assertion"),
-    ("voted for", "one vote a term"),
-    ("forgot its vote", "votes are kept"),
-    ("stands for election in it", "a term begins with a candidate"),
-    ("although it heard its leader", "members are loyal"),
-    ("hears no majority", "leaders are heard"),
-    ("and came back with", "acknowledged entries are kept"),
-    ("and has entries up to", "acknowledged entries are kept"),
-    ("both led term", "one leader a term"),
-    ("are committed", "a leader has what is committed"),
-    ("of its own term", "leaders commit their own term"),
-    ("which no majority of", "a majority has what is committed"),
-    ("without a majority of", "a majority has what is committed"),
-    ("is committed", "one entry an index"),
-    ("went back from", "nothing goes back"),
-    (", committed ", "applied is committed"),
-    ("no agreement", "peace brings agreement"),
-    ("from nowhere", "a change has a call"),
-    ("is missing, and", "what is not dead is there"),
-    ("has no end", "reclaim comes to its end"),
-    ("watcher", "watchers"),
-    ("the previous value", "watchers"),
-    ("the other meta is sound", "either meta opens"),
-    ("was refused", "the data directory opens"),
-    ("the process ended", "the process goes on"),
-    ("acknowledged and lost", "acknowledged calls are there"),
-    ("was stored, and now", "what was stored stays"),
-    ("changed from", "what was stored stays"),
-    ("two calls were told", "a revision has one call"),
-    ("stale", "real time"),
-    ("was begun after revision", "real time"),
-    ("before it was written", "real time"),
-    ("compaction revision", "the compaction revision stays"),
-    ("alarm", "alarms stay"),
-    ("ran out at", "no lease ends early"),
-    ("a lease came or went", "leases stay"),
-    ("is not stored", "leases stay"),
-    ("leases list", "lists of leases"),
-    ("pinned version", "pinned versions stay"),
-    ("the tree counts", "walk of the tree"),
-    ("users and roles", "users and roles stay"),
-    ("right is", "the model's answer"),
+    ("voted for both", "one vote per term"),
+    ("forgot its vote", "votes are durable"),
+    ("has been a candidate", "every term has a candidate"),
+    ("in contact with its leader", "leader stickiness"),
+    ("no messages from a majority", "check quorum"),
+    ("but its log ends at", "acknowledged entries are durable"),
+    ("both leader in term", "one leader per term"),
+    ("entries are committed", "leader completeness"),
+    ("of its own term", "leaders commit entries of their own term"),
+    ("which no majority of", "majority rule"),
+    ("without a majority of", "majority rule"),
+    ("is committed there", "committed entries match"),
+    ("went back from", "terms and indexes only increase"),
+    ("has applied index", "only committed entries are applied"),
+    ("did not converge", "convergence"),
+    ("not written by any call", "every revision has a cause"),
+    ("is missing, but", "only obsolete records are reclaimed"),
+    ("reclaim up to", "reclaim finishes"),
+    ("watcher", "watch guarantees"),
+    ("the previous value", "watch guarantees"),
+    ("the other meta page is intact", "recovery from either meta page"),
+    ("cannot open the data directory", "the data directory opens"),
+    ("the process exited", "the process keeps running"),
+    ("acknowledged write was lost", "acknowledged writes are durable"),
+    ("was stored earlier", "stored revisions are durable"),
+    ("changed from", "stored revisions are durable"),
+    ("two calls were acknowledged", "one call per revision"),
+    ("stale reply", "real-time order"),
+    ("started after revision", "real-time order"),
+    ("before it was written", "real-time order"),
+    ("the compaction revision is", "compactions are durable"),
+    ("alarm", "alarms are durable"),
+    ("expired at", "no lease expires early"),
+    ("a renewal response", "leases are durable"),
+    ("is not stored", "leases are durable"),
+    ("lease key lists", "lease key lists"),
+    ("pinned version", "pinned versions are immutable"),
+    ("the tree counts", "index key counts"),
+    ("users and roles", "users and roles are durable"),
+    ("the model expects", "replies match the model"),
 ];
 
-/// Hunts one mistake: in clusters, or where one member can make it in mixed runs, with some crash points and some rot for
-/// every tenth seed.
-pub fn hunt(mistake: Mistake) -> Option<Find> {
-    Mistake::choose(Some(mistake));
-    let try_seed = if mistake.is_of_groups() { hunt_cluster } else { hunt_seed };
-    let find = (0..SEEDS_MAX).find_map(try_seed);
-    Mistake::choose(None);
-    find
+/// Enables `bug` and tries up to [`SEEDS_MAX`] seeds. Returns the first failure, or `None` if all runs pass.
+///
+/// A bug that needs a cluster is tested with cluster runs. Any other bug is tested with single-member runs,
+/// and every tenth seed also tries some crash points and bit flips.
+pub fn find_bug(bug: SeededBug) -> Option<Detection> {
+    SeededBug::enable(Some(bug));
+    let try_seed = if bug.needs_cluster() { try_cluster_seed } else { try_single_member_seed };
+    let detection = (0..SEEDS_MAX).find_map(try_seed);
+    SeededBug::enable(None);
+    detection
 }
 
-fn hunt_cluster(seed: u64) -> Option<Find> {
-    let what = cluster::run(seed).err()?;
-    Some(Find { case: format!("cluster {seed}"), what })
+fn try_cluster_seed(seed: u64) -> Option<Detection> {
+    let message = cluster::run(seed).err()?;
+    Some(Detection { case: format!("cluster {seed}"), message })
 }
 
-fn hunt_seed(seed: u64) -> Option<Find> {
-    if let Err(what) = seeds::run(seed) {
-        return Some(Find { case: format!("mixed run, seed {seed}"), what });
+fn try_single_member_seed(seed: u64) -> Option<Detection> {
+    if let Err(message) = seeds::run(seed) {
+        return Some(Detection { case: format!("single member, seed {seed}"), message });
     }
     if !seed.is_multiple_of(10) {
         return None;
@@ -158,7 +163,7 @@ fn hunt_seed(seed: u64) -> Option<Find> {
     let mut rows = faults::crash::points_of(seed, 20);
     rows.extend(faults::bit_rot::Zone::ALL.map(|zone| faults::bit_rot::bit_flips_of(zone, seed, 10)));
     rows.into_iter().find_map(|Row { name, wrong, .. }| {
-        let (case, what) = wrong.first()?.split_once(": ")?;
-        Some(Find { case: format!("{name}, {case}"), what: what.to_owned() })
+        let (case, message) = wrong.first()?.split_once(": ")?;
+        Some(Detection { case: format!("{name}, {case}"), message: message.to_owned() })
     })
 }

@@ -1,4 +1,7 @@
-//! What simulated clients ask and what they get, owned, so that both outlive the call and the server.
+//! The requests that simulated clients send and the replies that they receive.
+//!
+//! The engine's request and response types borrow from buffers or refer to stored records. The types here own
+//! their data, so that the checker can keep them after the call has ended or the process has crashed.
 
 use bytes::Bytes;
 use engine::error::ApiError;
@@ -7,27 +10,28 @@ use engine::request::{
 };
 use engine::types::LeaseId;
 
-/// A set of keys, as etcd's `key` and `range_end`.
+/// A set of keys, expressed like etcd's `key` and `range_end` fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
-    /// The first key.
+    /// The first key of the set.
     pub key: Bytes,
-    /// Empty for one key, a zero byte for all that follow, or the bound.
+    /// The exclusive upper bound. An empty value selects only `key`, and a single zero byte selects all keys
+    /// from `key` on.
     pub end: Bytes,
 }
 
 impl Keys {
-    /// One key.
+    /// Returns the set that contains only `key`.
     pub fn one(key: Bytes) -> Keys {
         Keys { key, end: Bytes::new() }
     }
 
-    /// All keys.
+    /// Returns the set of all keys.
     pub fn all() -> Keys {
         Keys { key: Bytes::from_static(b"\0"), end: Bytes::from_static(b"\0") }
     }
 
-    /// Whether `key` is one of them.
+    /// Returns whether `key` is in the set.
     pub fn contains(&self, key: &[u8]) -> bool {
         match &self.end[..] {
             [] => key == self.key,
@@ -36,37 +40,37 @@ impl Keys {
         }
     }
 
-    /// As the engine takes it.
+    /// Converts the set to the engine's representation.
     pub fn as_engine(&self) -> KeyRange<'_> {
         KeyRange::new(&self.key, &self.end)
     }
 }
 
-/// A read.
+/// A range request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Range {
-    /// Which keys.
+    /// The keys to read.
     pub keys: Keys,
-    /// At most this many, if not 0.
+    /// The maximum number of keys to return, or 0 for no limit.
     pub limit: i64,
-    /// At which revision; 0 for now.
+    /// The revision to read at, or 0 for the current revision.
     pub revision: i64,
-    /// In which order.
+    /// The sort direction.
     pub order: SortOrder,
-    /// Ordered by what.
+    /// The field to sort by.
     pub target: SortTarget,
-    /// Without values.
+    /// Whether to omit the values.
     pub keys_only: bool,
-    /// Only the count.
+    /// Whether to return only the number of keys.
     pub count_only: bool,
-    /// Lowest mod revision kept; 0 for any.
+    /// The lowest mod revision to return, or 0 for no filter.
     pub min_mod: i64,
-    /// From whatever is published, without asking the leader.
+    /// Whether the member may serve the read from its local state without contacting the leader.
     pub serializable: bool,
 }
 
 impl Range {
-    /// Everything about `keys`.
+    /// Returns a linearizable read of `keys` at `revision`, without a limit, filter or sort order.
     pub fn of(keys: Keys, revision: i64) -> Range {
         Range {
             keys,
@@ -81,7 +85,7 @@ impl Range {
         }
     }
 
-    /// In the engine's words.
+    /// Converts the request to the engine's representation.
     pub fn as_engine(&self) -> request::Range<'_> {
         request::Range {
             limit: self.limit,
@@ -97,43 +101,43 @@ impl Range {
     }
 }
 
-/// A guard of a transaction.
+/// One condition of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
-    /// Which keys must satisfy it.
+    /// The keys that must all satisfy the condition.
     pub keys: Keys,
-    /// What must hold.
+    /// The comparison operator.
     pub result: CompareResult,
-    /// Of what.
+    /// The field to compare, and the value to compare it with.
     pub target: Target,
 }
 
-/// What a guard looks at, and the value it compares with.
+/// The field of a key that a [`Compare`] examines, together with the value to compare it with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Version within the generation.
+    /// The version, which counts the writes since the key was created.
     Version(i64),
-    /// Create revision.
+    /// The create revision.
     Create(i64),
-    /// Mod revision.
+    /// The mod revision.
     Mod(i64),
-    /// The value.
+    /// The stored value, compared byte by byte.
     Value(Bytes),
 }
 
-/// A transaction.
+/// A transaction request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
-    /// All must hold.
+    /// The conditions that select the branch.
     pub compare: Vec<Compare>,
-    /// What happens then.
+    /// The operations to execute if all conditions hold.
     pub success: Vec<Op>,
-    /// What happens otherwise.
+    /// The operations to execute otherwise.
     pub failure: Vec<Op>,
 }
 
 impl Txn {
-    /// In the engine's words.
+    /// Converts the transaction to the engine's representation.
     pub fn as_engine(&self) -> request::Txn<'_> {
         let compare = self.compare.iter().map(|compare| request::Compare {
             keys: compare.keys.as_engine(),
@@ -153,37 +157,37 @@ impl Txn {
     }
 }
 
-/// One operation.
+/// A key-value operation, either on its own or inside a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// A read.
+    /// Reads a range of keys.
     Range(Range),
-    /// A write.
+    /// Writes one key.
     Put {
-        /// The key.
+        /// The key to write.
         key: Bytes,
-        /// The value; never written twice in a run.
+        /// The value to write. A run never generates the same value twice.
         value: Bytes,
-        /// Answer with the version before.
+        /// Whether to return the previous version of the key.
         prev_kv: bool,
-        /// Keep the value that is there.
+        /// Whether to keep the current value of the key.
         ignore_value: bool,
-        /// The lease to attach to, 0 for none. One request names one lease at most.
+        /// The lease to attach the key to, or 0 for none. One request refers to at most one lease.
         lease: i64,
     },
-    /// A delete.
+    /// Deletes a range of keys.
     Delete {
-        /// Which keys.
+        /// The keys to delete.
         keys: Keys,
-        /// Answer with the versions before.
+        /// Whether to return the deleted versions.
         prev_kv: bool,
     },
-    /// A transaction.
+    /// Executes a transaction.
     Txn(Txn),
 }
 
 impl Op {
-    /// In the engine's words.
+    /// Converts the operation to the engine's representation.
     pub fn as_engine(&self) -> request::Op<'_> {
         match self {
             Op::Range(range) => request::Op::Range(range.as_engine()),
@@ -202,7 +206,7 @@ impl Op {
         }
     }
 
-    /// The lease it names.
+    /// Returns the lease that the operation refers to, searching both branches of a transaction.
     fn lease(&self) -> Option<i64> {
         match self {
             Op::Put { lease, .. } => Some(*lease).filter(|lease| *lease != 0),
@@ -212,38 +216,39 @@ impl Op {
     }
 }
 
-/// A call.
+/// A request from a simulated client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// An operation on keys.
+    /// Executes a key-value operation.
     Op(Op),
-    /// A compaction at this revision.
+    /// Compacts the history at this revision.
     Compact(i64),
-    /// An alarm of the one member.
+    /// Lists, activates or deactivates an alarm of the member [`FIRST_MEMBER_ID`].
     Alarm(AlarmAction, AlarmKind),
-    /// A lease; no id is granted twice.
+    /// Grants a lease. A run never grants the same ID twice.
     Grant {
-        /// The lease.
+        /// The lease ID.
         id: i64,
-        /// Seconds to live.
+        /// The time to live, in seconds.
         ttl: i64,
     },
-    /// The end of a lease.
+    /// Revokes the lease with this ID.
     Revoke(i64),
-    /// All its time again for a lease.
+    /// Renews the lease with this ID for its full TTL.
     Renew(i64),
 }
 
-/// The one member's id, which alarms name.
+/// The member ID of node 0. Node `n` has the ID `FIRST_MEMBER_ID + n`. Clients use this ID in all alarm
+/// requests.
 pub const MEMBER: u64 = 0x3e;
 
 impl Request {
-    /// Whether it may see an older state after a restart.
+    /// Returns whether the request is a serializable read, which may return stale data.
     pub fn is_serializable(&self) -> bool {
         matches!(self, Request::Op(Op::Range(range)) if range.serializable)
     }
 
-    /// The lease it names.
+    /// Returns the ID of the lease that the request refers to, if any.
     pub fn lease(&self) -> Option<i64> {
         match self {
             Request::Op(op) => op.lease(),
@@ -252,7 +257,8 @@ impl Request {
         }
     }
 
-    /// As the engine takes it on; `None` for a read, which it serves from what is published.
+    /// Converts the request to a write that the replica can propose. Returns `None` for requests that do not
+    /// go through the Raft log: reads, read-only transactions and lease renewals.
     pub fn as_write(&self) -> Option<Write<'_>> {
         Some(match self {
             Request::Op(Op::Range(_)) => return None,
@@ -261,7 +267,7 @@ impl Request {
                 request::Op::DeleteRange(delete) => Write::DeleteRange(delete),
                 request::Op::Txn(txn) if engine::apply::read_txn::is_read_only(&txn) => return None,
                 request::Op::Txn(txn) => Write::Txn(txn),
-                other => unreachable!("clients do not ask for {other:?}"),
+                other => unreachable!("simulated clients never send {other:?}"),
             },
             Request::Grant { id, ttl } => {
                 Write::LeaseGrant(request::LeaseGrant { id: LeaseId(*id), ttl: *ttl })
@@ -278,92 +284,93 @@ impl Request {
     }
 }
 
-/// A version of a key, as etcd's `KeyValue`.
+/// One version of a key, like etcd's `KeyValue` message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kv {
     /// The key.
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
-    /// Revision that created the key.
+    /// The revision that created the key.
     pub created: i64,
-    /// Revision that wrote this version.
+    /// The revision that wrote this version.
     pub modified: i64,
-    /// Number within the generation.
+    /// The number of writes since the key was created, starting at 1.
     pub version: i64,
-    /// The lease it is attached to, 0 for none.
+    /// The lease that the key is attached to, or 0 for none.
     pub lease: i64,
 }
 
-/// An answer, every field of it.
+/// The reply to a [`Request`], with all fields that the checker compares with the model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// Of a range.
+    /// The reply to a range request.
     Range {
-        /// Header revision.
+        /// The revision in the response header.
         revision: i64,
-        /// The list.
+        /// The keys that were found.
         kvs: Vec<Kv>,
-        /// The limit cut it.
+        /// Whether the limit truncated `kvs`.
         more: bool,
-        /// Keys there are.
+        /// The number of keys in the range, before the filter and the limit are applied.
         count: i64,
     },
-    /// Of a put.
+    /// The reply to a put.
     Put {
-        /// Header revision.
+        /// The revision in the response header.
         revision: i64,
-        /// The version before, if asked for.
+        /// The previous version, if it was requested and the key existed.
         prev: Option<Kv>,
     },
-    /// Of a delete.
+    /// The reply to a delete.
     Delete {
-        /// Header revision.
+        /// The revision in the response header.
         revision: i64,
-        /// How many keys it deleted.
+        /// The number of deleted keys.
         deleted: i64,
-        /// Their versions before, if asked for.
+        /// The deleted versions, if they were requested.
         prev: Vec<Kv>,
     },
-    /// Of a transaction.
+    /// The reply to a transaction.
     Txn {
-        /// Header revision.
+        /// The revision in the response header.
         revision: i64,
-        /// Which branch was taken.
+        /// Whether the `success` branch was executed.
         succeeded: bool,
-        /// One answer an operation.
+        /// One reply for each operation of the executed branch.
         ops: Vec<Reply>,
     },
-    /// Of a compaction.
+    /// The reply to a compaction.
     Compact {
-        /// Header revision.
+        /// The revision in the response header.
         revision: i64,
     },
-    /// Of an alarm request.
+    /// The reply to an alarm request.
     Alarm {
-        /// Header revision.
+        /// The revision in the response header.
         revision: i64,
-        /// What is, or was, raised.
+        /// The alarms that were listed, activated or deactivated, each with its member ID.
         alarms: Vec<(u64, AlarmKind)>,
     },
-    /// Of a grant.
+    /// The reply to a lease grant.
     Granted {
-        /// Header revision.
+        /// The revision in the response header.
         revision: i64,
     },
-    /// Of a revocation, which changed keys if there were any.
+    /// The reply to a lease revocation. The revocation created a revision only if the lease had keys.
     Revoked {
-        /// Header revision.
+        /// The revision in the response header.
         revision: i64,
     },
-    /// Of a renewal: seconds to live, 0 when there is no such lease.
+    /// The reply to a lease renewal: the TTL in seconds, or 0 if the lease does not exist.
     Renewed(i64),
-    /// An error; nothing happened.
+    /// An error. The request had no effect, unless [`crate::checker::is_outcome_unknown`] is true for the
+    /// error.
     Refused(ApiError),
 }
 
 impl Reply {
-    /// The header revision.
+    /// Returns the revision in the response header. Renewals and errors have none.
     pub fn revision(&self) -> Option<i64> {
         match self {
             Reply::Range { revision, .. }
@@ -378,7 +385,8 @@ impl Reply {
         }
     }
 
-    /// Whether it says that keys were changed.
+    /// Returns whether the reply shows that the request modified keys. This is false for a lease revocation,
+    /// whose reply does not show it.
     pub fn is_change(&self) -> bool {
         match self {
             Reply::Put { .. } => true,

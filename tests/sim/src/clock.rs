@@ -1,40 +1,41 @@
-//! A machine's clock: it runs a little fast or slow, and never back.
+//! The monotonic clock of a simulated machine, which has a fixed offset and a fixed drift.
 
 use std::time::Duration;
 
 use engine::disk::pcg::Pcg;
 
-/// Drift, in parts of a thousand: at most a tenth, far beyond what NTP lets pass.
+/// Maximum drift in parts per thousand. Ten percent is far more than NTP tolerates.
 const DRIFT_MAX: u64 = 100;
 
-/// What a machine takes for the time.
+/// Converts simulated time to the local time of one machine. The default clock is exact.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
-    /// So many thousandths fast, or slow.
+    /// The drift in parts per thousand. A positive value means that the clock runs fast.
     drift: i32,
-    /// Ahead of the true time by this, once and for all.
+    /// The reading of the clock at simulated time zero.
     ahead: Duration,
 }
 
 impl Clock {
-    /// Any clock.
+    /// Returns a clock with an offset of up to one hour. Two in three clocks also drift by up to 10 %.
     pub fn any(pcg: &mut Pcg) -> Clock {
         let drift = if pcg.one_in(3) { 0 } else { pcg.below(2 * DRIFT_MAX + 1) as i32 - DRIFT_MAX as i32 };
         Clock { drift, ahead: Duration::from_millis(pcg.below(3_600_000)) }
     }
 
-    /// What it shows at a true time.
+    /// Returns the reading of the clock at the simulated time `time`.
     pub fn show(&self, time: Duration) -> Duration {
         self.ahead + self.scale(time, 1000 + self.drift as i64, 1000)
     }
 
-    /// How long it takes until it shows `span` more.
+    /// Returns how much simulated time passes while the clock advances by `span`.
     pub fn spell(&self, span: Duration) -> Duration {
-        // One more, for what is rounded off.
+        // Add a microsecond so that rounding never makes a timer fire early.
         self.scale(span, 1000, 1000 + self.drift as i64) + Duration::from_micros(u64::from(self.drift != 0))
     }
 
-    /// A span of a lease that somebody's clock measures may truly be this short.
+    /// Returns the shortest simulated time in which any clock can advance by `span`. The checker uses it as
+    /// the guaranteed lifetime of a lease.
     pub fn shortest(span: Duration) -> Duration {
         span * 1000 / (1000 + DRIFT_MAX as u32)
     }

@@ -1,5 +1,8 @@
-//! What consensus must never do, looked at after every event, from outside: `study/raft.md`'s invariants as far as
-//! terms, indexes and messages show them. That equal entries had equal effects is for the dumps to show.
+//! Checks Raft's safety invariants after every event.
+//!
+//! The checks use only what is visible from outside a member: terms, indexes, configurations and the messages
+//! that it sends. They do not compare the contents or effects of entries; [`crate::checker`] does that with
+//! dumps of each member's store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,52 +11,63 @@ use raft::{AppendOutcome, ConfState, LogIndex, MemberId, Payload, Raft, Role, Te
 
 use crate::call::MEMBER;
 
-/// What is known of one node, over all its lives.
+/// The last observed state of one node. It is kept across restarts.
 #[derive(Clone, Debug, Default)]
 struct Known {
     term: Term,
     commit: LogIndex,
     applied: LogIndex,
     leads: bool,
-    /// Who voted, as of the last event.
+    /// The configuration after the node's last event.
     conf: ConfState,
-    /// Whom it promised its vote, by term.
+    /// The candidate that the node voted for in each term, according to the messages that it sent.
     votes: BTreeMap<Term, MemberId>,
 }
 
-/// What was seen.
+/// Accumulates observations of all nodes and checks each new observation against them.
 #[derive(Clone, Debug, Default)]
 pub struct Consensus {
     nodes: BTreeMap<usize, Known>,
     leaders: BTreeMap<Term, usize>,
-    /// Terms in which somebody stood for election.
+    /// The terms in which some node has been a candidate or a leader.
     begun: BTreeSet<Term>,
-    /// Terms of committed entries, from index 1 on; 0 for one that nobody could show any more.
+    /// The term of each committed entry, from index 1 on. The term is 0 if the entry had already been
+    /// compacted when its commit was observed.
     committed: Vec<Term>,
-    /// Entries up to this one are the founders'.
+    /// The number of initial members. The log entries up to this index add them to the cluster.
     pub founders: u64,
-    /// Entries that were acknowledged to a leader, by node: the highest index, and the leader's term.
+    /// For each node, the latest term in which it acknowledged entries, and the highest index that it
+    /// acknowledged in that term.
     acked: BTreeMap<usize, (Term, LogIndex)>,
-    /// The same for every term, as far as it counts.
+    /// For each node and term, the highest acknowledged index that counts towards a quorum. Acknowledgements
+    /// from a member that is recovering from WAL corruption do not count.
     counted: BTreeMap<(usize, Term), LogIndex>,
-    /// Each configuration by the entry that made it.
+    /// Each observed configuration, by the index of the entry that created it.
     configurations: BTreeMap<u64, ConfState>,
 }
 
 impl Consensus {
-    /// How many leaders there were.
+    /// Returns the number of terms in which a leader was elected.
     pub fn leaders(&self) -> u64 {
         self.leaders.len() as u64
     }
 
-    /// A node was opened. Errors: it forgot what it must not.
+    /// Records that `node` has started with the state in `raft`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if the node lost a vote or an acknowledged entry without being in the recovering
+    /// state.
     pub fn opened(&mut self, node: usize, raft: &Raft) -> Result<(), String> {
         let known = self.nodes.entry(node).or_default();
         if raft.term() < known.term && !raft.is_recovering() {
-            // Only what it told others binds it.
+            // A node may lose a term, unless it has sent a vote in that term.
             let told = known.votes.last_key_value().map_or(Term(0), |(term, _)| *term);
             if raft.term() < told {
-                return Err(format!("node {node} forgot its vote in term {told}: it is in {}", raft.term()));
+                return Err(format!(
+                    "node {node} forgot its vote in term {told}: it restarted in term {}",
+                    raft.term()
+                ));
             }
         }
         if let Some((term, index)) = self.acked.get(&node)
@@ -62,18 +76,23 @@ impl Consensus {
             && raft.last_index() < *index
         {
             return Err(format!(
-                "node {node} acknowledged {index} in term {term} and came back with {}",
+                "node {node} acknowledged index {index} in term {term}, but its log ends at \
+                 {} after a restart",
                 raft.last_index()
             ));
         }
-        // What is known of the commit index is a hint on disk, and may lag.
+        // The commit index on disk is only a hint, so it may be lower after a restart.
         (known.term, known.commit, known.applied) = (raft.term(), raft.commit_index(), raft.applied_index());
         known.leads = false;
         known.conf = raft.conf_state().clone();
         Ok(())
     }
 
-    /// A node sent a message. Errors: it broke an earlier promise.
+    /// Records the vote or acknowledgement in a message that `node` sent.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if the node voted for two different candidates in one term.
     pub fn sent(&mut self, node: usize, message: &Message) -> Result<(), String> {
         let Message::Raft(message) = message else { return Ok(()) };
         match message.payload {
@@ -100,21 +119,29 @@ impl Consensus {
         let votes = &mut self.nodes.entry(node).or_default().votes;
         match *votes.entry(term).or_insert(to) {
             before if before == to => Ok(()),
-            before => Err(format!("node {node} voted for {before} and for {to} in term {term}")),
+            before => Err(format!("node {node} voted for both {before} and {to} in term {term}")),
         }
     }
 
-    /// After each event at a node. Its configuration before the event if it leads and has committed something: see
-    /// [`holds`].
+    /// Checks the state of `node` after one of its events.
+    ///
+    /// If the node is the leader and has advanced its commit index, this returns its configuration from
+    /// before the event. The caller should then use [`has_committed_entry`] to check that a majority stores
+    /// the entry.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the violated invariant.
     pub fn check(&mut self, node: usize, raft: &Raft) -> Result<Option<ConfState>, String> {
         let known = self.nodes.entry(node).or_default();
         let now = (raft.term(), raft.commit_index(), raft.applied_index());
         if now.0 < known.term || now.1 < known.commit || now.2 < known.applied {
-            return Err(format!("node {node} went back from {known:?} to {now:?}"));
+            return Err(format!("the term or an index of node {node} went back from {known:?} to {now:?}"));
         }
         if now.2 > now.1 || now.1 > raft.last_index() {
             return Err(format!(
-                "node {node} applied {}, committed {}, has {}",
+                "node {node} has applied index {}, commit index {} and last index {}, which \
+                 are out of order",
                 now.2,
                 now.1,
                 raft.last_index()
@@ -126,14 +153,17 @@ impl Consensus {
         let commits = raft.is_leader() && known.leads && now.0 == known.term && now.1 > known.commit;
         if commits && raft.term_at(now.1) != Some(now.0) {
             return Err(format!(
-                "node {node} leads term {} and commits {}, not of its own term",
+                "node {node}, the leader in term {}, committed entry {}, which is not of its own term",
                 now.0, now.1
             ));
         }
         if matches!(raft.role(), Role::Candidate | Role::Leader) {
             self.begun.insert(now.0);
         } else if now.0 > known.term && !self.begun.contains(&now.0) {
-            return Err(format!("node {node} moves to term {}, and nobody stands for election in it", now.0));
+            return Err(format!(
+                "node {node} moved to term {}, in which no node has been a candidate",
+                now.0
+            ));
         }
         if let Some((term, index)) = self.acked.get(&node)
             && *term == now.0
@@ -141,7 +171,7 @@ impl Consensus {
             && !raft.is_recovering()
         {
             return Err(format!(
-                "node {node} acknowledged {index} in term {term} and has entries up to {}",
+                "node {node} acknowledged index {index} in term {term}, but its log ends at {}",
                 raft.last_index()
             ));
         }
@@ -157,31 +187,40 @@ impl Consensus {
                 let votes = self.nodes.get(&voter).map(|known| &known.votes);
                 votes.and_then(|votes| votes.get(&raft.term())) == Some(&id_of(node))
             };
-            quorum("elected", node, &[&before, raft.conf_state()], |voter| voter == node || voted(voter))?;
+            quorum("was elected", node, &[&before, raft.conf_state()], |voter| {
+                voter == node || voted(voter)
+            })?;
         }
         if commits {
             let stable = raft.status().stable_index;
-            quorum("committed", node, &[&before, raft.conf_state()], |voter| {
+            quorum("committed an entry", node, &[&before, raft.conf_state()], |voter| {
                 let counted = self.counted.get(&(voter, raft.term()));
                 if voter == node { stable >= now.1 } else { counted.is_some_and(|index| *index >= now.1) }
             })?;
         }
-        self.committed(node, raft)?;
+        self.record_commit(node, raft)?;
         Ok(commits.then_some(before))
     }
 
-    /// The newest configuration that is in force at a node, and the entry that made it. Errors: others have another one
-    /// there, or it is more than one voter away from those beside it, and two majorities might not meet.
+    /// Checks the configuration in effect at `node`, which the entry at `index` created.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if another node derived a different configuration from the same entry. Also
+    /// returns one if the configuration differs from the previous or next one by more than one voter, because
+    /// their majorities might then not overlap.
     pub fn configured(&mut self, node: usize, index: u64, raft: &Raft) -> Result<(), String> {
         let conf = raft.conf_state();
-        // One that joins goes through the founding entries one by one.
+        // A joining member applies the entries that add the initial members one at a time.
         if index <= self.founders {
             return Ok(());
         }
         match self.configurations.get(&index) {
             Some(known) if known == conf => return Ok(()),
             Some(known) => {
-                return Err(format!("node {node} has {conf:?} by entry {index}; others {known:?}"));
+                return Err(format!(
+                    "node {node} has configuration {conf:?} at entry {index}, but others have {known:?}"
+                ));
             }
             None => {}
         }
@@ -192,27 +231,33 @@ impl Consensus {
                 one.voters.iter().filter(|voter| !two.is_voter(**voter)).count()
             };
             if apart(conf, beside) + apart(beside, conf) > 1 {
-                return Err(format!("entry {index} made {conf:?}, and entry {other} {beside:?}"));
+                return Err(format!(
+                    "configurations differ by more than one voter: {conf:?} at entry {index} and \
+                     {beside:?} at entry {other}"
+                ));
             }
         }
         self.configurations.insert(index, conf.clone());
         Ok(())
     }
 
-    /// One leader a term, and it has all that was committed in earlier ones.
+    /// Checks a new leader for election safety (one leader per term) and leader completeness (it has every
+    /// entry that was committed in an earlier term).
     fn begins(&mut self, node: usize, raft: &Raft) -> Result<(), String> {
         let term = raft.term();
         match *self.leaders.entry(term).or_insert(node) {
             before if before != node => {
-                return Err(format!("nodes {before} and {node} both led term {term}"));
+                return Err(format!("nodes {before} and {node} were both leader in term {term}"));
             }
             _ => {}
         }
-        // One that stood still may come to lead an earlier term than that of the newest entries.
+        // A node that was paused may win an election for a term that is older than the newest committed
+        // entries.
         let before = self.committed.partition_point(|committed| *committed < term);
         if (raft.last_index().0 as usize) < before {
             return Err(format!(
-                "node {node} leads term {term} with entries up to {}; {before} are committed",
+                "node {node} became leader in term {term} with last index {}, but {before} \
+                 entries are committed",
                 raft.last_index()
             ));
         }
@@ -222,8 +267,9 @@ impl Consensus {
         Ok(())
     }
 
-    /// Whatever two nodes hold committed is the same.
-    fn committed(&mut self, node: usize, raft: &Raft) -> Result<(), String> {
+    /// Records newly committed entries, and checks that the node's entry at its commit index is the same as
+    /// on other nodes.
+    fn record_commit(&mut self, node: usize, raft: &Raft) -> Result<(), String> {
         let commit = raft.commit_index().0;
         for index in self.committed.len() as u64 + 1..=commit {
             self.committed.push(raft.term_at(LogIndex(index)).unwrap_or_default());
@@ -231,6 +277,7 @@ impl Consensus {
         self.compare(node, raft, LogIndex(commit))
     }
 
+    /// Checks that the node's entry at `index` has the same term as the committed entry, if both are known.
     fn compare(&self, node: usize, raft: &Raft, index: LogIndex) -> Result<(), String> {
         let Some(&committed) = (index.0 as usize).checked_sub(1).and_then(|nth| self.committed.get(nth))
         else {
@@ -238,7 +285,8 @@ impl Consensus {
         };
         match raft.term_at(index) {
             Some(term) if committed != Term(0) && term != committed => Err(format!(
-                "node {node} has entry {index} of term {term}; the one of term {committed} is committed"
+                "node {node} has entry {index} of term {term}, but an entry of term \
+                 {committed} is committed there"
             )),
             _ => Ok(()),
         }
@@ -249,7 +297,8 @@ fn id_of(node: usize) -> MemberId {
     MemberId(MEMBER + node as u64)
 }
 
-/// Whether a majority by one of the configurations, that before an event or that after it, is for something.
+/// Checks that `is_for` holds for a majority of the voters in at least one of `configurations`. Callers pass
+/// the configurations from before and after the event.
 fn quorum(
     what: &str,
     node: usize,
@@ -266,8 +315,10 @@ fn quorum(
     }
 }
 
-/// Whether a member has the last entry that a leader has committed, durably. A majority must: what they have acknowledged
-/// they keep. One that is about to put a state in the place of its own is believed.
+/// Returns whether `member` durably stores the entry at the commit index of `leader`.
+///
+/// This must be true for a majority, because members keep the entries that they have acknowledged. A member
+/// is assumed to have the entry if it has compacted its log beyond it or is about to install a snapshot.
 pub fn holds(member: &Raft, leader: &Raft) -> bool {
     let index = leader.commit_index();
     if member.first_index() > index || member.first_index().prev() > member.applied_index() {

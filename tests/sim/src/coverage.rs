@@ -1,128 +1,132 @@
-//! What a run of many seeds must have come across: a simulator that never elects a second leader proves nothing about
-//! elections. The idea and the name of [`sometimes!`](crate::sometimes) are Antithesis's.
+//! Coverage points: situations that a large set of runs must reach at least once.
+//!
+//! A passing run proves little if nothing interesting happened in it. For example, a simulator that never
+//! elects a second leader does not test elections. The idea and the name of [`sometimes!`](crate::sometimes)
+//! come from Antithesis.
 
 use std::fmt;
 
-macro_rules! goals {
+/// Defines [`CoveragePoint`] and the list of all its variants.
+macro_rules! coverage_points {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Something that sometimes happens.
+        /// A situation that some runs are expected to reach.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Goal {
+        pub enum CoveragePoint {
             $($(#[$doc])* $name,)*
         }
 
-        impl Goal {
-            /// All of them.
-            pub const ALL: [Goal; [$(Goal::$name),*].len()] = [$(Goal::$name),*];
+        impl CoveragePoint {
+            /// All coverage points, in declaration order.
+            pub const ALL: [CoveragePoint; [$(CoveragePoint::$name),*].len()] = [$(CoveragePoint::$name),*];
         }
     };
 }
 
-goals! {
-    /// A member is elected while another one takes itself for the leader.
-    LeaderBesideLeader,
-    /// Two members stand for election in one term.
+coverage_points! {
+    /// A member is elected while another member still considers itself the leader.
+    ConcurrentLeaders,
+    /// Two members are candidates in the same term.
     SplitVote,
-    /// A leader that hears no majority steps down in its own term.
+    /// A leader steps down within its term, as it does when it loses contact with a majority.
     SteppedDown,
-    /// A leader commits what its own disk does not have yet.
+    /// A leader commits an entry that is not yet durable on its own disk.
     CommitBeforeOwnDisk,
-    /// A member drops entries that contradict its leader's.
+    /// A member truncates entries that conflict with the leader's log.
     TailReplaced,
-    /// A member comes back with fewer entries than it had.
+    /// A member restarts with fewer entries than it had before.
     TailLost,
-    /// A member comes back in an earlier term.
+    /// A member restarts in an earlier term than it had before.
     TermLost,
-    /// The power fails at a leader, and it comes back.
+    /// A leader loses power and restarts.
     LeaderLostPower,
-    /// A member takes the state of a leader for its own.
-    TransferInstalled,
-    /// A part of such a state is sent again.
-    TransferResumed,
-    /// A read that got no answer asks for another round.
-    ReadAskedAgain,
-    /// A write that was passed on is lost on the way.
+    /// A member installs a Raft snapshot.
+    SnapshotInstalled,
+    /// A chunk of a Raft snapshot is sent more than once.
+    SnapshotChunkResent,
+    /// A follower repeats a read index request that received no response.
+    ReadIndexRetried,
+    /// The network drops a write that a follower forwarded to the leader.
     ForwardLost,
-    /// A write that was passed on reaches a leader twice.
+    /// A forwarded write reaches the leader twice.
     ForwardRepeated,
-    /// A write that was passed on and lost is passed on to the next leader.
+    /// A write that was forwarded to one leader is forwarded again in a later term.
     ForwardedAgain,
-    /// A client hears that time is up, and perhaps because a leader failed.
+    /// A client receives the error that its request timed out, possibly because the leader failed.
     TimeoutLeaderFailed,
-    /// A call took effect that its client never heard of.
-    UnknownTookEffect,
-    /// A member tells another one the hash of what it stores.
-    HashTold,
-    /// A lease runs out under another leader than the one that gave it its time.
+    /// A call takes effect although its client never learns the outcome.
+    UnknownOutcomeApplied,
+    /// A member sends the hash of its store to another member for a corruption check.
+    HashSent,
+    /// A lease expires after an election that followed its last grant or renewal.
     ExpiredUnderNewLeader,
-    /// A transfer begins anew because the receiver was started again.
-    TransferBegunAnew,
-    /// A member whose log was damaged has everything again.
+    /// A snapshot transfer starts from the beginning again because the receiver restarted.
+    SnapshotRestarted,
+    /// A member with a corrupt WAL finishes recovering the lost entries from the leader.
     LogRepaired,
-    /// A member ends, or does not start, because its disk failed an operation.
+    /// A member exits or fails to start because a disk operation failed.
     DiskFailed,
-    /// A member ends, or does not start, because its index or history is damaged.
-    DamageFound,
-    /// There is hardly any room on a member's disk.
+    /// A member exits or fails to start because its index or history is corrupt.
+    CorruptionDetected,
+    /// A member's disk is full or nearly full.
     DiskFull,
-    /// A client that heard nothing asks another member for the same.
-    AskedElsewhere,
-    /// Another core of a member answers a read.
-    ReadOnOtherCore,
-    /// Such a core asks the member's own, for an index or for something cold.
-    OtherCoreAsked,
+    /// A client retries a request with an unknown outcome, on another member if one is running.
+    ClientRetried,
+    /// A frontend thread serves a read.
+    FrontendRead,
+    /// A frontend thread asks the replica thread for a read index or for data that is not in memory.
+    FrontendRequest,
 }
 
-impl Goal {
-    /// Those that only rough runs must come across.
-    pub const OF_ROUGH_RUNS: [Goal; 6] = [
-        Goal::TransferBegunAnew,
-        Goal::LogRepaired,
-        Goal::DiskFailed,
-        Goal::DamageFound,
-        Goal::DiskFull,
-        Goal::AskedElsewhere,
+impl CoveragePoint {
+    /// The coverage points that are required only of runs with disk faults.
+    pub const DISK_FAULTS_ONLY: [CoveragePoint; 6] = [
+        CoveragePoint::SnapshotRestarted,
+        CoveragePoint::LogRepaired,
+        CoveragePoint::DiskFailed,
+        CoveragePoint::CorruptionDetected,
+        CoveragePoint::DiskFull,
+        CoveragePoint::ClientRetried,
     ];
 }
 
-/// How often each happened.
+/// Counts how often each coverage point was reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Goals([u64; Goal::ALL.len()]);
+pub struct Coverage([u64; CoveragePoint::ALL.len()]);
 
-impl Goals {
-    /// It happened if `holds`.
-    pub fn note(&mut self, goal: Goal, holds: bool) {
-        self.0[goal as usize] += u64::from(holds);
+impl Coverage {
+    /// Counts `point` once if `reached` is true.
+    pub fn record(&mut self, point: CoveragePoint, reached: bool) {
+        self.0[point as usize] += u64::from(reached);
     }
 
-    /// What happened in another run happened as well.
-    pub fn add(&mut self, other: Goals) {
+    /// Adds the counts of another run.
+    pub fn add(&mut self, other: Coverage) {
         self.0.iter_mut().zip(other.0).for_each(|(count, more)| *count += more);
     }
 
-    /// How often it happened.
-    pub fn count(&self, goal: Goal) -> u64 {
-        self.0[goal as usize]
+    /// Returns how often `point` was reached.
+    pub fn count(&self, point: CoveragePoint) -> u64 {
+        self.0[point as usize]
     }
 
-    /// What never happened.
-    pub fn missed(&self) -> Vec<Goal> {
-        Goal::ALL.into_iter().filter(|goal| self.count(*goal) == 0).collect()
+    /// Returns the coverage points that were never reached.
+    pub fn missed(&self) -> Vec<CoveragePoint> {
+        CoveragePoint::ALL.into_iter().filter(|point| self.count(*point) == 0).collect()
     }
 }
 
-impl fmt::Display for Goals {
+impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let each = Goal::ALL.map(|goal| format!("{goal:?} {}", self.count(goal)));
+        let each = CoveragePoint::ALL.map(|point| format!("{point:?} {}", self.count(point)));
         f.write_str(&each.join(", "))
     }
 }
 
-/// `sometimes!(goals, Goal, condition)`: the goal is reached once more if the condition holds.
+/// Counts a coverage point if a condition is true, as in `sometimes!(coverage, SplitVote, condition)`.
 #[macro_export]
 macro_rules! sometimes {
-    ($goals:expr, $goal:ident, $holds:expr) => {
-        $goals.note($crate::coverage::Goal::$goal, $holds)
+    ($coverage:expr, $point:ident, $reached:expr) => {
+        $coverage.record($crate::coverage::CoveragePoint::$point, $reached)
     };
 }
 
@@ -131,14 +135,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn goals_are_counted_and_those_missed_are_told() {
-        let mut goals = Goals::default();
-        assert_eq!(goals.missed(), Goal::ALL);
-        sometimes!(goals, TailLost, true);
-        sometimes!(goals, TermLost, false);
-        goals.add(goals);
-        assert_eq!((goals.count(Goal::TailLost), goals.count(Goal::TermLost)), (2, 0));
-        assert_eq!(goals.missed().len(), Goal::ALL.len() - 1);
-        assert!(goals.to_string().contains("TailLost 2, TermLost 0"));
+    fn coverage_is_counted_and_missed_points_are_reported() {
+        let mut coverage = Coverage::default();
+        assert_eq!(coverage.missed(), CoveragePoint::ALL);
+        sometimes!(coverage, TailLost, true);
+        sometimes!(coverage, TermLost, false);
+        coverage.add(coverage);
+        assert_eq!(
+            (coverage.count(CoveragePoint::TailLost), coverage.count(CoveragePoint::TermLost)),
+            (2, 0)
+        );
+        assert_eq!(coverage.missed().len(), CoveragePoint::ALL.len() - 1);
+        assert!(coverage.to_string().contains("TailLost 2, TermLost 0"));
     }
 }

@@ -1,8 +1,14 @@
-//! Everything a replica stores, read record by record, with the checks that need no model: sequence numbers without
-//! gaps, whole transactions, chains that lead from version to version, an index that names the newest of each key, and
-//! a tree whose counts are the sums of what is below them.
+//! Reads everything that a replica stores into a [`Dump`], and checks its structure on the way.
 //!
-//! What reclaim took is missing; it must be what an earlier dump has shown, and dead by then.
+//! These checks need no knowledge of the clients' calls:
+//!
+//! - Sequence numbers and revisions have no gaps, and transactions are complete.
+//! - Each record links to the previous version of its key.
+//! - The index points to the newest record of each key, and the counts in the tree match its contents.
+//! - The stored leases and members match the replica's state in memory.
+//!
+//! Records that have been reclaimed cannot be read. Each of them must have appeared in an earlier dump and
+//! must be obsolete at the compaction revision. The reader then takes its contents from the [`Model`].
 
 use std::collections::BTreeMap;
 
@@ -19,43 +25,44 @@ use engine::types::{LeaseId, Seq};
 use crate::checker::kv_of;
 use crate::model::{Change, Model};
 
-/// What is stored.
+/// The complete contents of a store.
 #[derive(Clone, Debug, Default)]
 pub struct Dump {
-    /// The newest revision.
+    /// The current revision.
     pub revision: i64,
-    /// The compaction revision, -1 for none.
+    /// The compaction revision, or -1 if there has been no compaction.
     pub compacted: i64,
-    /// Alarms raised.
+    /// The active alarms, each with its member ID.
     pub alarms: Vec<(u64, AlarmKind)>,
-    /// What each revision changed, in order.
+    /// The changes of each revision, in the order in which they were made.
     pub changes: BTreeMap<i64, Vec<Change>>,
 }
 
-/// A dump being read.
+/// Builds a [`Dump`] record by record. Reading can be suspended at a cache miss and resumed later.
 #[derive(Debug)]
 pub struct Reader<'a> {
     dump: Dump,
-    /// What earlier dumps have shown.
+    /// The history that earlier dumps contained.
     model: &'a Model,
-    /// Its changes with their revisions, by sequence number - 1.
+    /// The changes in `model` with their revisions, indexed by sequence number minus 1.
     known: Vec<(i64, &'a Change)>,
-    /// Records that are missing.
+    /// The number of reclaimed records so far.
     missing: u64,
-    /// Keys by sequence number - 1.
+    /// The key of each record so far, indexed by sequence number minus 1.
     keys: Vec<Bytes>,
-    /// The newest record of each key, whether it is live, and its revision.
+    /// For each key, the sequence number of its newest record, whether that record is live (not a tombstone),
+    /// and its revision.
     newest: BTreeMap<Bytes, (Seq, bool, i64)>,
-    /// Keys whose index entry was compared.
+    /// The number of keys in `newest` whose index entry has been checked.
     compared: usize,
 }
 
-/// Why a dump did not go on.
+/// The reason why [`DumpReader::advance`] returned before the dump was complete.
 #[derive(Debug)]
 pub enum Pause {
-    /// Something must be brought into memory; then go on.
+    /// Some data is not in memory. The caller must load it and call `advance` again.
     Cold(Cold),
-    /// What is stored cannot be right.
+    /// The stored data violates an invariant.
     Wrong(String),
 }
 
@@ -66,7 +73,7 @@ impl From<Cold> for Pause {
 }
 
 impl<'a> Reader<'a> {
-    /// Nothing read yet; `model` is what earlier dumps have shown.
+    /// Creates a reader. `model` holds the history that earlier dumps contained.
     pub fn new(model: &'a Model) -> Reader<'a> {
         let changes = |revision| model.changes(revision).iter().map(move |change| (revision, change));
         let known = (2..=model.revision()).flat_map(changes).collect();
@@ -74,17 +81,23 @@ impl<'a> Reader<'a> {
         Reader { dump, model, known, missing: 0, keys, newest, compared: 0 }
     }
 
-    /// Records that are missing.
+    /// Returns the number of records that were absent because they had been reclaimed.
     pub fn missing(&self) -> u64 {
         self.missing
     }
 
-    /// Everything, once [`Reader::advance`] has said so.
+    /// Returns the dump. It is complete only after [`DumpReader::advance`] has returned `Ok`.
     pub fn into_dump(self) -> Dump {
         self.dump
     }
 
-    /// Goes on reading; `Ok` when everything is read. The replica must not change meanwhile.
+    /// Continues reading, and returns `Ok` when the dump is complete. The replica must not apply writes
+    /// between calls.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DumpError::CacheMiss`] if data must be loaded first, or [`DumpError::Violation`] if a check
+    /// fails.
     pub fn advance(&mut self, replica: &Replica) -> Result<(), Pause> {
         let view = replica.view();
         (self.dump.revision, self.dump.compacted) = (view.revision.0, view.compacted.0);
@@ -101,7 +114,9 @@ impl<'a> Reader<'a> {
             let entry = view.index.get(key).map_err(Cold::from)?;
             let forgotten = entry.is_none() && !live && *main < self.dump.compacted;
             if !forgotten && entry.is_none_or(|entry| entry.seq != *seq) {
-                return Err(Pause::Wrong(format!("the index has {entry:?} for {key:?}, not record {seq}")));
+                return Err(Pause::Wrong(format!(
+                    "the index entry of {key:?} is {entry:?}, but the key's newest record is {seq}"
+                )));
             }
             self.compared += 1;
         }
@@ -111,27 +126,34 @@ impl<'a> Reader<'a> {
         let rows = report.entries.saturating_sub(self.newest.len() as u64);
         let live = self.newest.values().filter(|(_, live, _)| *live).count() as u64;
         if report.live != live {
-            return Err(Pause::Wrong(format!("the tree counts {} live keys of {live}", report.live)));
+            return Err(Pause::Wrong(format!(
+                "the tree counts {} live keys, but the history has {live}",
+                report.live
+            )));
         }
-        // The rows of the format, of raft's configuration and of reclaim, members, alarms, users and roles, leases and their
-        // keys, and one row a finished chunk.
+        // The metadata tables have three fixed rows (the format, the Raft configuration and the reclaim
+        // state). They also have rows for members, alarms, users, roles, leases and the keys attached to
+        // leases, and one row for each finished history chunk.
         let leases = replica.lessor().by_due().len() as u64 + attached;
         let others = self.dump.alarms.len() + replica.auth().rows().len() + view.history.chunks().count();
         let expected = 3 + members + leases + others as u64;
         let settled = replica.store().is_published() && replica.is_reclaimed(view.compacted);
         if rows > expected && settled {
-            return Err(Pause::Wrong(format!("{rows} rows in the small tables, {expected} expected")));
+            return Err(Pause::Wrong(format!(
+                "the metadata tables have {rows} rows; expected at most {expected}"
+            )));
         }
         Ok(())
     }
 
-    /// The lists of leases hold the keys that are attached to them, and no others. Returns how many.
+    /// Checks that every lease is stored, and that its key list holds exactly the keys attached to it.
+    /// Returns the number of attached keys.
     fn check_leases(&self, replica: &Replica) -> Result<u64, Pause> {
         let view = replica.view();
         let mut listed = BTreeMap::new();
         for id in replica.lessor().by_due() {
             if view.lease(id)?.is_none() {
-                return Err(Pause::Wrong(format!("lease {} is not stored", id.0)));
+                return Err(Pause::Wrong(format!("lease {} exists in memory but is not stored", id.0)));
             }
             view.lease_keys(id, None, |key| listed.insert(Bytes::copy_from_slice(key), id).is_none())?;
         }
@@ -141,53 +163,57 @@ impl<'a> Reader<'a> {
             attached.extend(entry.filter(|e| e.lease != LeaseId::NONE).map(|e| (key.clone(), e.lease)));
         }
         if listed != attached {
-            return Err(Pause::Wrong(format!("leases list {listed:?}, attached are {attached:?}")));
+            return Err(Pause::Wrong(format!(
+                "the lease key lists contain {listed:?}, but the attached keys are {attached:?}"
+            )));
         }
         Ok(attached.len() as u64)
     }
 
+    /// Checks one record against the records before it and adds it to the dump.
     fn record(&mut self, seq: Seq, record: &Record<'_>) -> Result<(), String> {
         let fields = record.fields();
         let kv = kv_of(&fields);
         let main = record.main().0;
         let wrong = |what: &str| Err(format!("record {seq} at revision {main}: {what} ({record:?})"));
         if record.seq() != seq {
-            return wrong("another sequence number");
+            return wrong("the record has a different sequence number");
         }
         let changes = self.dump.changes.entry(main).or_default();
         if record.sub() as usize != changes.len() || record.is_first() != changes.is_empty() {
-            return wrong("out of place in its transaction");
+            return wrong("the record is at the wrong position in its transaction");
         }
         if kv.modified != main {
-            return wrong("the message has another revision");
+            return wrong("the mod revision of the key-value pair differs from the record's revision");
         }
         let before = self.newest.get(&kv.key);
         let forgotten = before.is_some_and(|(_, live, main)| !live && *main < self.dump.compacted);
         if record.prev() != before.map(|(seq, ..)| *seq) && !(forgotten && record.prev().is_none()) {
-            return wrong("the version before it is another");
+            return wrong("the record does not link to the previous version of its key");
         }
         let jumps_astray = |jump: Seq| jump >= seq || self.keys[jump.0 as usize - 1] != kv.key;
         if record.jump().is_some_and(jumps_astray) {
-            return wrong("it jumps to another key");
+            return wrong("the jump pointer does not lead to an earlier version of the same key");
         }
         let key = kv.key.clone();
         self.note(seq, main, Change { key, kv: (!record.is_tombstone()).then_some(kv) });
         let before = self.dump.changes.range(..main).next_back();
         if before.is_some_and(|(before, _)| *before != main - 1) {
-            return wrong("revisions are missing before it");
+            return wrong("there is a gap in the revisions before the record");
         }
         Ok(())
     }
 
-    /// A record is missing: what stood there is known from before, if it may be missing at all.
+    /// Checks that an absent record was allowed to be reclaimed, and adds the model's copy of it to the dump.
     fn gone(&mut self, seq: Seq) -> Result<(), String> {
         let Some(&(main, change)) = self.known.get(seq.0 as usize - 1) else {
-            return Err(format!("record {seq} is missing, and nobody has seen it"));
+            return Err(format!("record {seq} is missing, but no earlier dump contained it"));
         };
         let floor = self.dump.compacted.min(self.model.revision());
         if !self.model.is_dead(change, main, floor) {
             return Err(format!(
-                "record {seq} at revision {main} is missing, and not dead at {floor}: {change:?}"
+                "record {seq} at revision {main} is missing, but it is not obsolete at \
+                 revision {floor}: {change:?}"
             ));
         }
         self.missing += 1;
@@ -202,19 +228,25 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The members stored are those that the replica knows. Returns how many rows they have.
+/// Checks that the stored membership equals the replica's membership in memory. Returns the number of rows in
+/// the member table.
 fn check_members(replica: &Replica) -> Result<u64, Pause> {
     let view = replica.view();
     let mut rows = Vec::new();
     let mut found = view.index.rows(Table::Member, &[]);
     while let Some((key, value)) = found.next().map_err(Cold::from)? {
         let row = Row::parse(key, &value);
-        rows.push(row.ok_or_else(|| Pause::Wrong(format!("the row of a member {key:?} is {value:?}")))?);
+        rows.push(row.ok_or_else(|| {
+            Pause::Wrong(format!("the member row with key {key:?} is malformed: {value:?}"))
+        })?);
     }
     let count = rows.len() as u64;
     let stored = Roster::of_rows(rows);
     if replica.store().is_published() && stored != *replica.roster() {
-        return Err(Pause::Wrong(format!("members stored are {stored:?}, known {:?}", replica.roster())));
+        return Err(Pause::Wrong(format!(
+            "the stored membership is {stored:?}, but the replica has {:?}",
+            replica.roster()
+        )));
     }
     Ok(count)
 }

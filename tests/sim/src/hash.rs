@@ -1,19 +1,24 @@
-//! What HashKV must say, from the model and etcd's rules alone.
+//! Computes the expected result of `HashKV` from the [`Model`], following etcd's algorithm.
+//!
+//! This module shares no code with the engine's implementation, including the protobuf encoding.
 
 use crate::call::Kv;
 use crate::model::Model;
 
-/// The hash at `revision` of a store that was compacted at `compacted`; or the one that a compaction at `revision`
-/// leaves, `compacted` being the one before.
+/// Returns the hash up to `revision` of a store that was last compacted at `compacted`.
+///
+/// If `for_compaction` is true, this returns the hash that a compaction at `revision` records, and
+/// `compacted` is the revision of the previous compaction.
 pub fn hash(model: &Model, compacted: i64, revision: i64, of_compaction: bool) -> u32 {
     let mut bytes = b"key".to_vec();
     let keys_of = |revision| model.changes(revision).iter().map(|change| &change.key);
     let keeps_any = (2..=revision).flat_map(keys_of).any(|key| model.get(key, revision).is_some());
-    // A compaction that would keep nothing makes etcd skip nothing: then what the last one kept counts.
+    // Up to `compacted`, etcd hashes only the versions that a compaction at `revision` would keep. If that
+    // set is empty, etcd skips nothing, so it hashes everything that the last compaction kept.
     let kept_at = if keeps_any || of_compaction { revision } else { compacted };
     for main in 2..=revision {
         for (sub, change) in (0u64..).zip(model.changes(main)) {
-            // A key may be deleted and put again in one transaction.
+            // Compare the whole version, because one transaction may delete a key and put it again.
             let kept = || change.kv.is_some() && change.kv.as_ref() == model.get(&change.key, kept_at);
             if main > compacted || kept() {
                 bytes.extend_from_slice(&main.to_be_bytes());
@@ -32,6 +37,7 @@ pub fn hash(model: &Model, compacted: i64, revision: i64, of_compaction: bool) -
     crc32c::crc32c(&bytes)
 }
 
+/// Appends the protobuf encoding of etcd's `KeyValue` message.
 fn put_pair(out: &mut Vec<u8>, kv: &Kv) {
     put_bytes(out, 1, &kv.key);
     for (field, number) in [(2, kv.created), (3, kv.modified), (4, kv.version)] {
@@ -48,7 +54,7 @@ fn put_int(out: &mut Vec<u8>, field: u8, number: i64) {
     put_number(out, number as u64);
 }
 
-/// Protobuf leaves out what is empty.
+/// Appends a length-delimited field. Protobuf omits the field if it is empty.
 fn put_bytes(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
         out.push(field << 3 | 2);

@@ -1,7 +1,13 @@
-//! Whether members stay true to a leader that they hear (thesis §4.2.3, §9.6), and leaders lead only while they are
-//! heard (§6.2). Neither is needed for safety; without them one bad link can keep a group from working.
+//! Checks two rules that keep leadership stable.
 //!
-//! Times are those of the member's own clock. They are judged with some slack, because a member counts ticks.
+//! - Leader stickiness: a member that is in contact with its leader grants no votes or pre-votes (Raft thesis
+//!   §4.2.3 and §9.6).
+//! - Check quorum: a leader that receives no messages from a majority steps down (§6.2).
+//!
+//! Neither rule is needed for safety, but without them one bad link can make a cluster unavailable.
+//!
+//! All times are readings of the member's own clock. The limits include some slack because members measure
+//! time in ticks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,58 +15,61 @@ use std::time::Duration;
 use engine::replica::message::Message;
 use raft::{MemberId, Payload, Raft, Term};
 
-/// Time of a tick, and the ticks of an election timeout: what members are configured with.
+/// The tick interval. This and `ELECTION_TICKS` must match the configuration of the simulated members.
 const TICK: Duration = Duration::from_millis(100);
 const ELECTION_TICKS: u32 = 10;
 
-/// Whoever heard its leader within this time is loyal.
+/// A follower must ignore vote requests for this long after a message from its leader.
 const LOYAL: Duration = TICK.saturating_mul(ELECTION_TICKS - 2);
 
-/// A leader looks every election timeout whom it heard since the last look.
+/// The longest time that a leader may go without messages from a majority. It checks for a quorum once per
+/// election timeout, so it may need two timeouts to notice.
 const UNHEARD_MAX: Duration = TICK.saturating_mul(2 * ELECTION_TICKS + 3);
 
-/// What one node heard in its life.
+/// The messages that one node has received since its process started.
 #[derive(Clone, Debug, Default)]
 struct Ears {
-    /// The term whose leader was heard, and when last.
+    /// The term and arrival time of the last append or heartbeat from the leader.
     leader: Option<(Term, Duration)>,
-    /// When each other member was heard last.
+    /// The arrival time of the last message from each other member.
     members: BTreeMap<MemberId, Duration>,
-    /// The term it leads, the voters it leads, and since when.
+    /// If the node is the leader: its term, the voters, and the time at which either last changed.
     leads: Option<(Term, Vec<MemberId>, Duration)>,
-    /// It stood still, and does not know the time before.
+    /// The end of the node's last pause, plus one tick. Earlier times are ignored, because a paused node does
+    /// not count ticks.
     deaf_until: Duration,
-    /// Who asked for a vote in which term, for a test or in earnest: whether it was to be ignored every time.
+    /// Vote requests by candidate, term, and whether they are real votes (not pre-votes). The value is true
+    /// if the node was required to ignore every copy of the request.
     asked: BTreeMap<(MemberId, Term, bool), bool>,
 }
 
-/// What was seen of all nodes.
+/// Tracks the messages that all nodes receive, and checks leader stickiness and check quorum.
 #[derive(Clone, Debug, Default)]
 pub struct Loyalty {
     nodes: BTreeMap<usize, Ears>,
 }
 
 impl Loyalty {
-    /// A node was opened.
+    /// Records that a new process has started on `node`.
     pub fn opened(&mut self, node: usize) {
         self.nodes.insert(node, Ears::default());
     }
 
-    /// A node stands still until this time of its clock.
+    /// Records that `node` is paused until its clock reads `until`.
     pub fn paused(&mut self, node: usize, until: Duration) {
         self.nodes.entry(node).or_default().deaf_until = until + TICK;
     }
 
-    /// A message is about to reach a node that is as `raft` says.
+    /// Records that `node` is about to receive `message`. `raft` is its state before it handles the message.
     pub fn heard(&mut self, node: usize, now: Duration, message: &Message, raft: &Raft) {
         let ears = self.nodes.entry(node).or_default();
         let Message::Raft(message) = message else { return };
-        // To whoever was removed nobody listens.
+        // Members ignore messages from senders that are not in their configuration.
         if !raft.conf_state().members().any(|member| member == message.from) {
             return;
         }
         ears.members.insert(message.from, now);
-        // A late request of the leader's own, from before it was elected, is no disloyalty.
+        // Granting a delayed request that the current leader sent before its election is harmless.
         let is_loyal = ears.is_loyal(now, raft) && raft.leader() != Some(message.from);
         let mut asks = |earnest: bool, ignored: bool| {
             let asked = ears.asked.entry((message.from, message.term, earnest)).or_insert(true);
@@ -78,7 +87,11 @@ impl Loyalty {
         }
     }
 
-    /// A node sent a message. Errors: it helps against a leader that it hears.
+    /// Checks a message that `node` sent.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if the message grants a vote or pre-vote that the node should have ignored.
     pub fn sent(&mut self, node: usize, message: &Message) -> Result<(), String> {
         let ears = self.nodes.entry(node).or_default();
         let Message::Raft(raft::Message { to, term, payload, .. }) = message else { return Ok(()) };
@@ -89,14 +102,19 @@ impl Loyalty {
         };
         match ears.asked.get(&(*to, *term, earnest)) {
             Some(true) => Err(format!(
-                "node {node} says yes to {to} for term {term} although it heard its leader: {:?}",
+                "node {node} granted a vote or pre-vote to {to} for term {term} while in contact with its \
+                 leader: {:?}",
                 ears.leader
             )),
             _ => Ok(()),
         }
     }
 
-    /// After each event at a node. Errors: it leads unheard.
+    /// Checks the state of `node` after one of its events.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if the node is still the leader after too long without messages from a majority.
     pub fn check(&mut self, node: usize, now: Duration, raft: &Raft) -> Result<(), String> {
         let ears = self.nodes.entry(node).or_default();
         if !raft.is_leader() {
@@ -111,14 +129,14 @@ impl Loyalty {
         let others = voters.iter().filter(|voter| raft.leader() != Some(**voter));
         let mut heard: Vec<Duration> = others.filter_map(|voter| ears.members.get(voter).copied()).collect();
         heard.sort_unstable_by(|a, b| b.cmp(a));
-        // Of a majority of n/2 + 1 the leader itself is one.
+        // The leader is part of its own majority of n/2 + 1, so it needs n/2 other voters.
         let last = match (voters.len() / 2).checked_sub(1) {
             None => now,
             Some(nth) => heard.get(nth).copied().unwrap_or_default(),
         };
         if now > last.max(since).max(ears.deaf_until) + UNHEARD_MAX {
             return Err(format!(
-                "node {node} leads term {} and hears no majority since {last:?}",
+                "node {node} is still leader in term {} with no messages from a majority since {last:?}",
                 raft.term()
             ));
         }

@@ -1,84 +1,75 @@
-//! The deterministic simulator: the real replica on a simulated clock and disk, simulated clients, and a judge that
-//! knows what etcd would have answered.
+//! A deterministic simulator that tests Kontiki's replica under crashes, network faults and disk faults.
 //!
-//! Not here: sockets and protobuf (`tests/differential` and `tests/process` have those). The idea of a whole system in one
-//! thread under one seed is FoundationDB's; naming the faults that each file may suffer is TigerBeetle's. `docs/internals/testing/README.md`
-//! says how to run it and what it has found.
+//! The simulator runs the real replica, including Raft, the WAL and the store, on a simulated clock, disk and
+//! network. Simulated clients send random requests, and checkers compare the replies and the stored data with
+//! a reference model of etcd. A run uses one thread and takes all its randomness from one seed, so every
+//! failure can be reproduced.
 //!
-//! The modules stand in the order a call passes them.
+//! Sockets, HTTP/2 and protobuf are not simulated; the differential tests and the process tests cover them.
+//! Running a whole system on one thread from one seed is FoundationDB's idea, and specifying the faults that
+//! each file may suffer is TigerBeetle's. `docs/internals/testing/simulator.md` describes the design and the
+//! command line.
+//!
+//! # Example
+//!
+//! This runs one member through a random workload with several restarts, and then replays the run.
+//!
+//! ```
+//! let report = sim::seeds::run(1)?;
+//! assert!(report.stats.dumps > 0, "the store was verified");
+//!
+//! let replay = sim::seeds::run(1)?;
+//! assert_eq!(replay.trace, report.trace);
+//! # Ok::<(), String>(())
+//! ```
+//!
+//! # Modules
+//!
+//! Scenarios decide what happens in a run:
+//!
+//! - [`seeds`] restarts and crashes a single member.
+//! - [`cluster`] runs three or five members under network, process and disk faults.
+//! - [`faults`] injects one kind of fault at many points of a single member's run.
+//! - `bugs` checks that deliberately seeded bugs are detected. It needs the `seeded-bugs` feature.
+//!
+//! The environment executes a run:
+//!
+//! - [`world`] is the event loop. It uses a [`clock`] for each node, a [`network`] and random [`settings`].
+//! - [`workload`] generates the requests defined in [`call`], and [`serve`] executes them on a replica.
+//! - [`watching`] simulates watch clients.
+//!
+//! Checkers decide whether a run is correct. They report a violation as a message for the developer:
+//!
+//! - [`checker`] compares the replies and a [`dump`] of the store with the [`model`].
+//! - [`watchers`] checks watch events, and [`auth_checker`] checks users and roles.
+//! - [`consensus`] and [`leader_stickiness`] check Raft's invariants.
+//! - [`hash`] computes the expected `HashKV` result, and [`compaction_hashes`] compares members' hashes.
+//!
+//! [`trace`], [`coverage`], [`outcome`] and [`parallel`] record and summarize runs.
 
-// What clients ask and get.
-pub mod call;
-
-// What they do.
-pub mod workload;
-
-// Sizes and speeds.
-pub mod settings;
-
-// Calls under way.
-pub mod serve;
-
-// Watch streams and their clients.
-pub mod watching;
-
-// Whether what watchers were told could be right.
-pub mod watchers;
-
-// A machine's idea of the time.
-pub mod clock;
-
-// What is between members.
-pub mod network;
-
-// What consensus must never do.
-pub mod consensus;
-
-// Whether members stay true to a leader they hear.
-pub mod leader_stickiness;
-
-// What a run of many seeds must have come across.
-pub mod coverage;
-
-// Machines, processes, clients.
-pub mod world;
-
-// One number for all that happened.
-pub mod trace;
-
-// Everything that is stored.
-pub mod dump;
-
-// What etcd would answer.
-pub mod model;
-
-// What HashKV must say.
-pub mod hash;
-
-// What the members say of it, compared.
-pub mod hashes;
-
-// Whether what was answered could be right.
-pub mod checker;
-
-// The same of users and roles.
-pub mod rights;
-
-// Whole runs, one a seed.
-pub mod seeds;
-
-// The same for several members.
-pub mod cluster;
-
-// How single cases end.
-pub mod outcome;
-
-// One kind of fault at many places.
-pub mod faults;
-
-// Many runs at once.
-pub mod parallel;
-
-// Whether seeded bugs are found.
+pub mod auth_checker;
 #[cfg(feature = "seeded-bugs")]
 pub mod bugs;
+pub mod call;
+pub mod checker;
+pub mod clock;
+pub mod cluster;
+pub mod compaction_hashes;
+pub mod consensus;
+pub mod coverage;
+pub mod dump;
+pub mod faults;
+pub mod hash;
+pub mod leader_stickiness;
+pub mod model;
+pub mod network;
+pub mod outcome;
+pub mod parallel;
+pub mod seeds;
+pub mod serve;
+pub mod settings;
+pub mod trace;
+pub mod watchers;
+pub mod watching;
+pub mod workload;
+pub mod world;

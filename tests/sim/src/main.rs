@@ -1,188 +1,207 @@
-//! The simulator's command line; `cargo xtask sim` runs it.
+//! The command line of the simulator. `cargo xtask sim` builds and runs it.
 
 use std::ops::Range;
 use std::process::ExitCode;
 use std::time::Instant;
 
+use clap::Parser;
 use sim::cluster;
-use sim::coverage::{Goal, Goals};
+use sim::coverage::{Coverage, CoveragePoint};
 use sim::faults;
 use sim::outcome::{Outcome, Row};
 use sim::parallel::run_all;
 use sim::seeds::{self, Passed};
 use sim::trace::brief;
-use sim::world::World;
+use sim::world::{Stop, World};
 
-const USAGE: &str = "\
-usage: cargo xtask sim [OPTION]
-  (nothing)         seeds 0..200, each twice, and the faults of the gate
-  --seed N          one seed, with everything that happens in it
-  --seeds A..B      seeds, each twice
-  --cluster A..B    the same with several members
-  --cluster N       one such seed, with everything that happens in it
-  --rough A..B, N   the same where disks of members fail, fill and rot too, and clients ask elsewhere
-  --faults [N]      each kind of fault at the gate's number of places, or at about N
-  --bugs [NAME]     whether the mistakes that can be compiled in are found, or one, or those of groups; needs
-                    --features seeded-bugs, which xtask adds";
+/// The single-member seeds that are run when no option is given.
+const DEFAULT_SEEDS: Range<u64> = 0..200;
 
-/// Seeds of a plain run.
-const SEEDS: Range<u64> = 0..200;
+/// A range of at least this many cluster seeds fails unless it reaches every coverage point.
+const COVERAGE_SEEDS_MIN: u64 = 1000;
 
-/// So many clusters must reach every goal.
-const GOAL_SEEDS: u64 = 1000;
+/// The maximum number of failures that are printed for each fault scenario.
+const PRINTED_FAILURES_MAX: usize = 5;
 
-/// Failures that are told of each kind.
-const TOLD_MAX: usize = 5;
+/// Runs Kontiki's deterministic simulator.
+///
+/// Without an option, this runs the single-member seeds 0..200 and then the fault campaigns. A range A..B
+/// excludes B. Each seed in a range runs twice, to check that it is deterministic.
+#[derive(Debug, Parser)]
+#[command(name = "sim")]
+#[group(multiple = false)]
+struct Args {
+    /// Run one single-member seed and print its trace
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
+
+    /// Run a range of single-member seeds
+    #[arg(long, value_name = "A..B", value_parser = parse_range)]
+    seeds: Option<Range<u64>>,
+
+    /// Run a range of cluster seeds, or run one and print its trace
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    cluster: Option<SeedSelection>,
+
+    /// Like --cluster, but disks also fail, fill up and suffer bit rot
+    #[arg(long, alias = "rough", value_name = "A..B|N", value_parser = parse_seed_selection)]
+    disk_faults: Option<SeedSelection>,
+
+    /// Run the single-member fault campaigns, each with about N injection points [default: as in CI]
+    #[arg(long, value_name = "N")]
+    faults: Option<Option<u64>>,
+
+    /// Check that seeded bugs are detected [default: all of them]
+    ///
+    /// NAMES is a comma-separated list of bug names, or `cluster` for all bugs that need several members.
+    /// This option needs the seeded-bugs feature, which `cargo xtask sim` enables automatically.
+    #[arg(long, value_name = "NAMES")]
+    bugs: Option<Option<String>>,
+}
+
+/// The value of `--cluster` or `--disk-faults`.
+#[derive(Clone, Debug)]
+enum SeedSelection {
+    /// Run this seed once and print its trace.
+    One(u64),
+    /// Run each of these seeds twice and print only the failures.
+    Many(Range<u64>),
+}
 
 fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let passed = match args[..] {
-        [] => run_seeds(SEEDS) & run_faults(None),
-        ["--seed", seed] => seed.parse().ok().map_or_else(usage, tell_seed),
-        ["--seeds", seeds] => parse_range(seeds).map_or_else(usage, run_seeds),
-        [kind @ ("--cluster" | "--rough"), seeds] => {
-            let rough = kind == "--rough";
-            match parse_range(seeds) {
-                Some(seeds) => run_clusters(seeds, rough),
-                None => seeds.parse().ok().map_or_else(usage, |seed| tell_cluster(seed, rough)),
-            }
-        }
-        ["--faults"] => run_faults(None),
-        ["--faults", places] => places.parse().ok().map_or_else(usage, |places| run_faults(Some(places))),
-        ["--bugs"] => hunt(None),
-        ["--bugs", name] => hunt(Some(name)),
-        _ => usage(),
+    let success = match Args::parse() {
+        Args { seed: Some(seed), .. } => print_trace(World::new(seed), seed, seeds::run_in),
+        Args { seeds: Some(seeds), .. } => run_seeds(seeds),
+        Args { cluster: Some(selection), .. } => run_cluster_selection(selection, false),
+        Args { disk_faults: Some(selection), .. } => run_cluster_selection(selection, true),
+        Args { faults: Some(points), .. } => run_faults(points),
+        Args { bugs: Some(names), .. } => find_bugs(names.as_deref()),
+        _ => run_seeds(DEFAULT_SEEDS) & run_faults(None),
     };
-    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn usage() -> bool {
-    eprintln!("{USAGE}");
-    false
+fn parse_range(text: &str) -> Result<Range<u64>, &'static str> {
+    let range = text.split_once("..").and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
+    range.ok_or("expected a range of seeds, such as 0..100")
 }
 
-fn parse_range(text: &str) -> Option<Range<u64>> {
-    let (from, to) = text.split_once("..")?;
-    Some(from.parse().ok()?..to.parse().ok()?)
+fn parse_seed_selection(text: &str) -> Result<SeedSelection, &'static str> {
+    let selection =
+        text.parse().map(SeedSelection::One).or_else(|_| parse_range(text).map(SeedSelection::Many));
+    selection.map_err(|_| "expected a seed, such as 42, or a range of seeds, such as 0..100")
 }
 
-/// Runs one seed and prints all of it.
-fn tell_seed(seed: u64) -> bool {
-    let mut world = World::new(seed);
+/// Runs `scenario` in `world` and prints the trace, the settings and any failure. Returns whether it passed.
+fn print_trace(mut world: World, seed: u64, scenario: fn(&mut World) -> Result<(), Stop>) -> bool {
     world.trace.lines = Some(Vec::new());
-    let outcome = Outcome::of_sound(|| seeds::run_in(&mut world)).into_result();
-    tell_world(&world, seed, outcome)
-}
-
-/// The same for several members.
-fn tell_cluster(seed: u64, rough: bool) -> bool {
-    let mut world = cluster::world(seed, rough);
-    world.trace.lines = Some(Vec::new());
-    let outcome = Outcome::of_sound(|| cluster::run_in(&mut world)).into_result();
-    tell_world(&world, seed, outcome)
-}
-
-fn tell_world(world: &World, seed: u64, outcome: Result<(), String>) -> bool {
+    let outcome = Outcome::of_sound(|| scenario(&mut world)).into_result();
     world.trace.lines.iter().flatten().for_each(|line| print!("{}", brief(line)));
     println!("{:?}\ntrace {:016x}", world.settings(), world.trace.hash());
-    tell_failure(format_args!("seed {seed}"), outcome)
-}
-
-fn tell_failure<T>(what: impl std::fmt::Display, outcome: Result<T, String>) -> bool {
-    outcome.map_err(|error| println!("{what}: {}", brief(&error))).is_ok()
+    outcome.map_err(|error| println!("seed {seed}: {}", brief(&error))).is_ok()
 }
 
 fn run_seeds(seeds: Range<u64>) -> bool {
     run_each("seed", seeds, seeds::run).is_some()
 }
 
-/// A run of many must come across all that is worth it.
-fn run_clusters(seeds: Range<u64>, rough: bool) -> bool {
-    let is_long = seeds.end.saturating_sub(seeds.start) >= GOAL_SEEDS;
-    let run = if rough { cluster::run_rough } else { cluster::run };
-    let Some(goals) = run_each("cluster", seeds, run) else { return false };
-    println!("sim: came across {goals}");
-    let mut missed = goals.missed();
-    missed.retain(|goal| rough || !Goal::OF_ROUGH_RUNS.contains(goal));
+fn run_cluster_selection(selection: SeedSelection, disk_faults: bool) -> bool {
+    match selection {
+        SeedSelection::One(seed) => print_trace(cluster::world(seed, disk_faults), seed, cluster::run_in),
+        SeedSelection::Many(seeds) => run_clusters(seeds, disk_faults),
+    }
+}
+
+/// Runs a range of cluster seeds and prints their coverage. Returns whether all runs passed and, if the range
+/// is long enough, reached every required coverage point.
+fn run_clusters(seeds: Range<u64>, disk_faults: bool) -> bool {
+    let is_long = seeds.end.saturating_sub(seeds.start) >= COVERAGE_SEEDS_MIN;
+    let run = if disk_faults { cluster::run_rough } else { cluster::run };
+    let Some(coverage) = run_each("cluster", seeds, run) else { return false };
+    println!("sim: coverage: {coverage}");
+    let mut missed = coverage.missed();
+    missed.retain(|point| disk_faults || !CoveragePoint::DISK_FAULTS_ONLY.contains(point));
     if !missed.is_empty() {
-        println!("sim: never came across {missed:?}");
+        println!("sim: coverage points never reached: {missed:?}");
     }
     missed.is_empty() || !is_long
 }
 
-/// Runs each twice. What they came across, if none failed.
-fn run_each(what: &str, seeds: Range<u64>, run: fn(u64) -> Result<Passed, String>) -> Option<Goals> {
+/// Runs each seed twice and prints the failures. Returns the combined coverage, or `None` if any seed failed.
+fn run_each(label: &str, seeds: Range<u64>, run: fn(u64) -> Result<Passed, String>) -> Option<Coverage> {
     let start = Instant::now();
-    let (mut goals, mut failed) = (Goals::default(), 0);
-    let tell = |seed, outcome: Result<Passed, String>| match outcome {
-        Ok(passed) => goals.add(passed.goals),
+    let (mut coverage, mut failed) = (Coverage::default(), 0);
+    let on_result = |seed, outcome: Result<Passed, String>| match outcome {
+        Ok(report) => coverage.add(report.coverage),
         Err(error) => {
-            println!("{what} {seed}: {}", brief(&error));
+            println!("{label} {seed}: {}", brief(&error));
             failed += 1;
         }
     };
-    run_all(seeds.clone(), |seed| seeds::twice(seed, run), tell);
-    println!("sim: {} {what}s, each twice, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
-    (failed == 0).then_some(goals)
+    run_all(seeds.clone(), |seed| seeds::twice(seed, run), on_result);
+    println!("sim: ran {} {label}s twice each, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
+    (failed == 0).then_some(coverage)
 }
 
-fn run_faults(places: Option<u64>) -> bool {
-    let mut passed = true;
-    for (gate, run) in faults::ROWS {
+/// Runs every fault campaign with `points` injection points, or with its default number.
+fn run_faults(points: Option<u64>) -> bool {
+    let mut success = true;
+    for (default_points, run) in faults::ROWS {
         let start = Instant::now();
-        let rows = run(places.unwrap_or(*gate));
-        rows.iter().for_each(|row| passed &= tell_row(row));
-        println!("sim: {:.1?}", start.elapsed());
+        let summaries = run(points.unwrap_or(*default_points));
+        summaries.iter().for_each(|summary| success &= print_summary(summary));
+        println!("sim: campaign took {:.1?}", start.elapsed());
     }
-    passed
+    success
 }
 
-fn tell_row(row: &Row) -> bool {
-    println!("{row}");
-    row.wrong.iter().take(TOLD_MAX).for_each(|wrong| println!("  {}", brief(wrong)));
-    row.wrong.is_empty()
+/// Prints a summary and its first failures. Returns whether it has no failures.
+fn print_summary(summary: &Row) -> bool {
+    println!("{summary}");
+    summary.wrong.iter().take(PRINTED_FAILURES_MAX).for_each(|failure| println!("  {}", brief(failure)));
+    summary.wrong.is_empty()
 }
 
+/// Searches for the selected seeded bugs and prints a Markdown table. Returns whether all were found.
 #[cfg(feature = "seeded-bugs")]
-fn hunt(name: Option<&str>) -> bool {
-    use sim::bugs::{Find, Mistake, hunt};
+fn find_bugs(names: Option<&str>) -> bool {
+    use sim::bugs::{Detection, SeededBug, find_bug};
 
-    // Failures are what is looked for; their messages come back in the table.
+    // Seeded bugs are expected to cause panics. The table reports them, so silence the default output.
     std::panic::set_hook(Box::new(|_| {}));
-    println!("| bug | check that failed | in |\n|---|---|---|");
-    let chosen = Mistake::all().into_iter().filter(|mistake| match name {
+    println!("| bug | failed check | first failing run |\n|---|---|---|");
+    let selected = SeededBug::all().into_iter().filter(|bug| match names {
         None => true,
-        Some("groups") => mistake.is_of_groups(),
-        Some(names) => names.split(',').any(|name| mistake.name() == name),
+        Some("cluster" | "groups") => bug.needs_cluster(),
+        Some(names) => names.split(',').any(|name| bug.name() == name),
     });
-    let chosen: Vec<Mistake> = chosen.collect();
-    if chosen.is_empty() {
-        println!("no mistake has this name");
+    let selected: Vec<SeededBug> = selected.collect();
+    if selected.is_empty() {
+        println!("sim: no seeded bug has this name; see engine/src/seeded.rs and raft/src/seeded.rs");
         return false;
     }
-    let mut all = true;
-    let tell = |number, find: Option<Find>| {
-        let mistake = chosen[number as usize];
-        match find {
-            Some(find) => {
-                println!("| {} | {} | {} |", mistake.name(), find.checker(), find.case);
-                if name == Some(mistake.name().as_str()) {
-                    println!("{}", brief(&find.what));
+    let mut all_found = true;
+    let on_result = |number, detection: Option<Detection>| {
+        let bug = selected[number as usize];
+        match detection {
+            Some(detection) => {
+                println!("| {} | {} | {} |", bug.name(), detection.failed_check(), detection.case);
+                if names == Some(bug.name().as_str()) {
+                    println!("{}", brief(&detection.message));
                 }
             }
             None => {
-                println!("| {} | **not found** | |", mistake.name());
-                all = false;
+                println!("| {} | **not found** | |", bug.name());
+                all_found = false;
             }
         }
     };
-    run_all(0..chosen.len() as u64, |number| hunt(chosen[number as usize]), tell);
-    all
+    run_all(0..selected.len() as u64, |number| find_bug(selected[number as usize]), on_result);
+    all_found
 }
 
 #[cfg(not(feature = "seeded-bugs"))]
-fn hunt(_: Option<&str>) -> bool {
-    eprintln!("sim: built without --features seeded-bugs");
+fn find_bugs(_: Option<&str>) -> bool {
+    eprintln!("sim: --bugs needs the seeded-bugs feature; run `cargo xtask sim --bugs`, which enables it");
     false
 }

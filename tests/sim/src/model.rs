@@ -1,5 +1,8 @@
-//! What etcd would answer: every version of every key in a map, and requests carried out on it as etcd's documents
-//! say. Slow, small, and without a line of the engine's: it is what the engine is judged by.
+//! A reference model of etcd's key-value API, against which the engine is checked.
+//!
+//! The model keeps every version of every key in a map and executes requests as etcd's documentation
+//! describes. It is deliberately simple and slow, and shares no logic with the engine. It does not track
+//! leases, alarms or the compaction revision; the caller supplies them in a [`RequestContext`].
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -10,50 +13,50 @@ use engine::request::{AlarmAction, AlarmKind, CompareResult, SortOrder, SortTarg
 
 use crate::call::{Compare, Keys, Kv, MEMBER, Op, Range, Reply, Request, Target, Txn};
 
-/// What one transaction did to one key; without a `kv` it deleted it.
+/// A put or delete of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The key.
+    /// The key that was changed.
     pub key: Bytes,
-    /// What it is from now on.
+    /// The new version, or `None` if the key was deleted.
     pub kv: Option<Kv>,
 }
 
-/// All versions of all keys up to a revision.
+/// The complete history of the store. An empty store is at revision 1.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
-    /// Versions of a key, ascending: (revision, what it is from then on).
+    /// The versions of each key in ascending order of revision. `None` is a deletion.
     keys: BTreeMap<Bytes, Vec<(i64, Option<Kv>)>>,
-    /// What each revision changed, from 2 on.
+    /// The changes of each revision, starting with revision 2.
     changes: Vec<Vec<Change>>,
 }
 
-/// Where and when a request is carried out.
+/// The state of the store in which a request is executed.
 #[derive(Clone, Debug)]
 pub struct At {
-    /// The revision before it.
+    /// The revision of the store before the request.
     pub revision: i64,
-    /// The compaction revision, -1 for none.
+    /// The compaction revision, or -1 if there has been no compaction.
     pub compacted: i64,
-    /// Whether the NOSPACE alarm is raised.
+    /// Whether the NOSPACE alarm is active.
     pub no_space: bool,
-    /// Whether the lease that the request names exists.
+    /// Whether the lease that the request refers to exists.
     pub lease: bool,
 }
 
 impl Model {
-    /// The newest revision.
+    /// Returns the latest revision.
     pub fn revision(&self) -> i64 {
         1 + self.changes.len() as i64
     }
 
-    /// What a revision changed.
+    /// Returns the changes that `revision` made, or an empty slice if there is no such revision.
     pub fn changes(&self, revision: i64) -> &[Change] {
         let nth = usize::try_from(revision - 2).ok();
         nth.and_then(|nth| self.changes.get(nth)).map_or(&[], Vec::as_slice)
     }
 
-    /// Adds the next revision.
+    /// Appends the next revision.
     pub fn push(&mut self, changes: Vec<Change>) {
         let revision = self.revision() + 1;
         for Change { key, kv } in &changes {
@@ -62,25 +65,27 @@ impl Model {
         self.changes.push(changes);
     }
 
-    /// What a key is at a revision.
+    /// Returns the version of `key` that is visible at `revision`, if the key exists then.
     pub fn get(&self, key: &[u8], revision: i64) -> Option<&Kv> {
         let versions = self.keys.get(key)?;
         let (_, kv) = versions.iter().rev().find(|(modified, _)| *modified <= revision)?;
         kv.as_ref()
     }
 
-    /// What revoking a lease changes at a revision: its keys go, in their order.
+    /// Returns the changes that revoking `lease` would make at `revision`: it deletes the attached keys in
+    /// key order.
     pub fn revoked(&self, lease: i64, revision: i64) -> Vec<Change> {
         let attached =
             self.keys.keys().filter(|key| self.get(key, revision).is_some_and(|kv| kv.lease == lease));
         attached.map(|key| Change { key: key.clone(), kv: None }).collect()
     }
 
-    /// Whether nobody who reads at `floor` or later sees what a change at `revision` did. A deletion exactly at the floor is
-    /// still told of.
+    /// Returns whether `change`, made at `revision`, is invisible to all readers at `watermark` or later and
+    /// may therefore be reclaimed. A deletion exactly at `watermark` is not obsolete, because watchers must
+    /// still receive it.
     pub fn is_dead(&self, change: &Change, revision: i64, floor: i64) -> bool {
         let Some(versions) = self.keys.get(&change.key) else { return false };
-        // One transaction may write a key and then delete it.
+        // Match the contents too, because one transaction may put a key and then delete it.
         let at = versions.iter().position(|(at, kv)| *at == revision && *kv == change.kv);
         let later = &versions[at.map_or(versions.len(), |at| at + 1)..];
         match &change.kv {
@@ -89,43 +94,47 @@ impl Model {
         }
     }
 
-    /// Carries a request out. Returns the answer and what becomes of which key.
-    pub fn execute(&self, request: &Request, at: &At) -> (Reply, Vec<Change>) {
-        let mut open = Open { model: self, at, overlay: BTreeMap::new(), changes: Vec::new() };
+    /// Returns the reply to `request` and the changes that it would make. The model is not modified.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `request` is a lease renewal, which has no position in the order of revisions.
+    pub fn execute(&self, request: &Request, context: &At) -> (Reply, Vec<Change>) {
+        let mut open = Open { model: self, context, overlay: BTreeMap::new(), changes: Vec::new() };
         let reply = match request {
             Request::Op(op) => open.request(op),
             Request::Compact(revision) => match *revision {
-                revision if revision <= at.compacted => Err(ApiError::Compacted),
-                revision if revision > at.revision => Err(ApiError::FutureRevision),
-                _ => Ok(Reply::Compact { revision: at.revision }),
+                revision if revision <= context.compacted => Err(ApiError::Compacted),
+                revision if revision > context.revision => Err(ApiError::FutureRevision),
+                _ => Ok(Reply::Compact { revision: context.revision }),
             },
-            Request::Alarm(action, kind) => Ok(alarm(at, *action, *kind)),
-            Request::Grant { .. } if at.no_space => Err(ApiError::NoSpace),
-            Request::Grant { .. } if at.lease => Err(ApiError::LeaseExists),
-            Request::Grant { .. } => Ok(Reply::Granted { revision: at.revision }),
-            Request::Revoke(_) if !at.lease => Err(ApiError::LeaseNotFound),
+            Request::Alarm(action, kind) => Ok(alarm(context, *action, *kind)),
+            Request::Grant { .. } if context.no_space => Err(ApiError::NoSpace),
+            Request::Grant { .. } if context.lease => Err(ApiError::LeaseExists),
+            Request::Grant { .. } => Ok(Reply::Granted { revision: context.revision }),
+            Request::Revoke(_) if !context.lease => Err(ApiError::LeaseNotFound),
             Request::Revoke(id) => Ok(open.revoke(*id)),
-            Request::Renew(_) => unreachable!("a renewal has no place among revisions"),
+            Request::Renew(_) => unreachable!("the model does not execute lease renewals"),
         };
         (reply.unwrap_or_else(Reply::Refused), open.changes)
     }
 }
 
-fn alarm(at: &At, action: AlarmAction, kind: AlarmKind) -> Reply {
-    let raised = at.no_space && matches!(kind, AlarmKind::None | AlarmKind::NoSpace);
+fn alarm(context: &At, action: AlarmAction, kind: AlarmKind) -> Reply {
+    let raised = context.no_space && matches!(kind, AlarmKind::None | AlarmKind::NoSpace);
     let listed = match action {
         AlarmAction::Get => raised,
         AlarmAction::Activate => true,
         AlarmAction::Deactivate => raised,
     };
     let alarms = if listed { vec![(MEMBER, AlarmKind::NoSpace)] } else { Vec::new() };
-    Reply::Alarm { revision: at.revision, alarms }
+    Reply::Alarm { revision: context.revision, alarms }
 }
 
-/// A transaction under way: what it changed lies over what was before.
+/// A request being executed. Its changes are kept in an overlay on top of the model.
 struct Open<'a> {
     model: &'a Model,
-    at: &'a At,
+    context: &'a At,
     overlay: BTreeMap<Bytes, Option<Kv>>,
     changes: Vec<Change>,
 }
@@ -136,11 +145,11 @@ impl Open<'_> {
             self.check_range(range)?;
             return Ok(self.range(range));
         }
-        if self.at.no_space && has_puts(op) {
+        if self.context.no_space && has_puts(op) {
             return Err(ApiError::NoSpace);
         }
         if let Op::Put { lease, .. } = op {
-            // A single put asks for the lease first, one in a transaction for the key.
+            // etcd checks the lease first for a single put, but the key first for a put in a transaction.
             self.check_lease(*lease)?;
         }
         self.check(op, &mut Vec::new())?;
@@ -151,20 +160,20 @@ impl Open<'_> {
     }
 
     fn check_lease(&self, lease: i64) -> Result<(), ApiError> {
-        if lease == 0 || self.at.lease { Ok(()) } else { Err(ApiError::LeaseNotFound) }
+        if lease == 0 || self.context.lease { Ok(()) } else { Err(ApiError::LeaseNotFound) }
     }
 
     fn revoke(&mut self, lease: i64) -> Reply {
-        self.changes = self.model.revoked(lease, self.at.revision);
+        self.changes = self.model.revoked(lease, self.context.revision);
         Reply::Revoked { revision: self.seen() }
     }
 
-    /// The revision that headers show.
+    /// Returns the revision for a response header, which includes the changes made so far.
     fn seen(&self) -> i64 {
-        self.at.revision + i64::from(!self.changes.is_empty())
+        self.context.revision + i64::from(!self.changes.is_empty())
     }
 
-    /// Transactions show the revision at their end, however deep they are nested.
+    /// Sets the header of every transaction reply, at any depth, to the revision after the whole request.
     fn settle(&self, reply: &mut Reply) {
         if let Reply::Txn { revision, ops, .. } = reply {
             *revision = self.seen();
@@ -172,7 +181,8 @@ impl Open<'_> {
         }
     }
 
-    /// Branches of all transactions on the path, outermost first, as the state before all of it decides.
+    /// Returns which branch each executed transaction takes, in execution order. All conditions, including
+    /// nested ones, are evaluated against the state before the request.
     fn decide(&self, op: &Op) -> Vec<bool> {
         let Op::Txn(txn) = op else { return Vec::new() };
         let mut path = vec![self.holds(txn)];
@@ -191,20 +201,20 @@ impl Open<'_> {
     }
 
     fn compare(&self, compare: &Compare) -> bool {
-        let found = self.before(&compare.keys, self.at.revision);
+        let found = self.before(&compare.keys, self.context.revision);
         if found.is_empty() {
             return holds(compare, None);
         }
         found.iter().all(|kv| holds(compare, Some(kv)))
     }
 
-    /// What is refused before anything is done: judged by the state before it all, but for a put that keeps the value
-    /// of a key which a delete before it takes away. (etcd dies of that one.)
+    /// Validates all operations on the chosen branches before any of them is executed. Revisions must be
+    /// readable, and the keys and leases that operations depend on must exist.
     fn check<'t>(&self, op: &'t Op, deleted: &mut Vec<&'t Keys>) -> Result<(), ApiError> {
         match op {
             Op::Range(range) => self.check_range(range),
             Op::Put { key, ignore_value, lease, .. } => {
-                let there = self.model.get(key, self.at.revision).is_some();
+                let there = self.model.get(key, self.context.revision).is_some();
                 let stays = !deleted.iter().any(|keys| keys.contains(key));
                 let kept = !ignore_value || there && stays;
                 if kept { self.check_lease(*lease) } else { Err(ApiError::KeyNotFound) }
@@ -220,8 +230,8 @@ impl Open<'_> {
     fn check_range(&self, range: &Range) -> Result<(), ApiError> {
         match range.revision {
             0 => Ok(()),
-            asked if asked > self.at.revision => Err(ApiError::FutureRevision),
-            asked if asked < self.at.compacted => Err(ApiError::Compacted),
+            asked if asked > self.context.revision => Err(ApiError::FutureRevision),
+            asked if asked < self.context.compacted => Err(ApiError::Compacted),
             _ => Ok(()),
         }
     }
@@ -231,7 +241,7 @@ impl Open<'_> {
             Op::Range(range) => self.range(range),
             Op::Put { key, value, prev_kv, ignore_value, lease } => {
                 let before = self.now(key);
-                let modified = self.at.revision + 1;
+                let modified = self.context.revision + 1;
                 let kept = before.as_ref().filter(|_| *ignore_value).map(|kv| kv.value.clone());
                 let kv = Kv {
                     key: key.clone(),
@@ -255,7 +265,7 @@ impl Open<'_> {
                 }
             }
             Op::Txn(txn) => {
-                let succeeded = path.next().expect("a branch for each transaction");
+                let succeeded = path.next().expect("the path has a branch for each transaction");
                 let branch = if succeeded { &txn.success } else { &txn.failure };
                 let ops = branch.iter().map(|op| self.op(op, path)).collect();
                 Reply::Txn { revision: 0, succeeded, ops }
@@ -268,15 +278,15 @@ impl Open<'_> {
         self.changes.push(Change { key, kv });
     }
 
-    /// What the transaction sees under a key.
+    /// Returns the version of `key` that the request sees, including its own changes.
     fn now(&self, key: &Bytes) -> Option<Kv> {
         match self.overlay.get(key) {
             Some(kv) => kv.clone(),
-            None => self.model.get(key, self.at.revision).cloned(),
+            None => self.model.get(key, self.context.revision).cloned(),
         }
     }
 
-    /// What it sees of a set of keys.
+    /// Returns the versions of `keys` that the request sees, including its own changes, in key order.
     fn present(&self, keys: &Keys) -> Vec<Kv> {
         let names = self.model.keys.keys().chain(self.overlay.keys());
         let mut names: Vec<&Bytes> = names.filter(|key| keys.contains(key)).collect();
@@ -285,13 +295,13 @@ impl Open<'_> {
         names.into_iter().filter_map(|key| self.now(key)).collect()
     }
 
-    /// What there was of a set of keys at a revision.
+    /// Returns the versions of `keys` at `revision`, in key order.
     fn before(&self, keys: &Keys, revision: i64) -> Vec<Kv> {
         let names = self.model.keys.keys().filter(|key| keys.contains(key));
         names.filter_map(|key| self.model.get(key, revision).cloned()).collect()
     }
 
-    /// etcd's steps: fetch, filter, sort, cut.
+    /// Executes a range request in the same steps as etcd: fetch, filter, sort and truncate.
     fn range(&self, range: &Range) -> Reply {
         let mut kvs = match range.revision {
             0 => self.present(&range.keys),

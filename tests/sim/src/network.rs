@@ -1,4 +1,5 @@
-//! The network between members: it loses, repeats, delays and overtakes, and is cut, one way or both.
+//! The simulated network between members. It drops, duplicates, delays and reorders messages, and its links
+//! can be cut in one or both directions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,25 +8,25 @@ use engine::disk::pcg::Pcg;
 use engine::replica::message::Message;
 use raft::Payload;
 
-/// How bad it is.
+/// The latency and fault rates of the network.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Weather {
-    /// Usual time on the way.
+    /// The mean latency in microseconds. Each message takes between 0.5 and 1.5 times this long.
     pub delay_us: u64,
-    /// One message in so many is lost; 0 for none.
+    /// One in this many messages is dropped. 0 disables drops.
     pub lost_one_in: u64,
-    /// One in so many arrives twice.
+    /// One in this many messages is delivered twice. 0 disables duplicates.
     pub twice_one_in: u64,
-    /// The second time so much later, at most.
+    /// The maximum delay between a message and its duplicate, in microseconds.
     pub again_us: u64,
-    /// One in so many takes a hundred times as long.
+    /// One in this many messages takes 100 times as long. 0 disables these delays.
     pub late_one_in: u64,
-    /// As in a stream, none overtakes another.
+    /// Whether each link delivers messages in order, like a TCP stream. Duplicates may still arrive later.
     pub in_order: bool,
 }
 
 impl Weather {
-    /// Any.
+    /// Returns a random profile.
     pub fn any(pcg: &mut Pcg) -> Weather {
         let rarely = |pcg: &mut Pcg, often: u64| [0, often * 10, often][pcg.below(3) as usize];
         Weather {
@@ -38,28 +39,31 @@ impl Weather {
         }
     }
 
-    /// Nothing goes wrong.
+    /// Returns a profile with low latency and no faults.
     pub fn fair() -> Weather {
         Weather { delay_us: 100, in_order: true, ..Weather::default() }
     }
 }
 
-/// Messages on their way.
+/// Holds the messages in flight and the state of the links. Nodes are identified by their index.
 #[derive(Clone, Debug, Default)]
 pub struct Network {
-    /// What it does to messages.
+    /// The profile that applies to newly sent messages.
     pub weather: Weather,
+    /// The messages in flight with their receivers, by delivery number.
     mail: BTreeMap<u64, (usize, Message)>,
     posted: u64,
-    /// From, to: nothing gets through.
+    /// The links that drop all messages, as (sender, receiver).
     cuts: BTreeSet<(usize, usize)>,
-    /// When the last message of a pair arrives.
+    /// The arrival time of the last message on each link, which is used to deliver in order.
     last: BTreeMap<(usize, usize), Duration>,
 }
 
 impl Network {
-    /// Takes a message on. Returns its numbers and when each arrives, counted from now; the caller comes back with
-    /// [`Network::arrive`].
+    /// Sends a message, and returns a delivery number and a delay from `now` for each copy that will arrive.
+    ///
+    /// The result is empty if the message is dropped. The caller must call [`Network::deliver`] for each copy
+    /// after its delay.
     pub fn post(
         &mut self,
         pcg: &mut Pcg,
@@ -94,28 +98,31 @@ impl Network {
         self.posted
     }
 
-    /// Whom a message is for.
+    /// Returns the receiver of a message in flight.
     pub fn receiver(&self, number: u64) -> Option<usize> {
         self.mail.get(&number).map(|(to, _)| *to)
     }
 
-    /// The message arrives.
+    /// Removes a message from the network and returns it.
     pub fn arrive(&mut self, number: u64) -> Option<Message> {
         self.mail.remove(&number).map(|(_, message)| message)
     }
 
-    /// Whether a write that a client of a follower asked for is on its way still, perhaps long after its follower is gone.
+    /// Returns whether a write that a follower forwarded is still in flight. Such a write can arrive long
+    /// after the follower has crashed.
     pub fn brings_writes(&self) -> bool {
-        let is_write = |message: &Message| matches!(message, Message::Raft(message) if matches!(message.payload, Payload::Propose { .. }));
+        let is_write = |message: &Message| {
+            matches!(message, Message::Raft(raft::Message { payload: Payload::Propose { .. }, .. }))
+        };
         self.mail.values().any(|(_, message)| is_write(message))
     }
 
-    /// Cuts the way from one to another.
+    /// Drops all future messages from `from` to `to`. The opposite direction is not affected.
     pub fn cut(&mut self, from: usize, to: usize) {
         self.cuts.insert((from, to));
     }
 
-    /// All ways are open.
+    /// Restores all links that were cut.
     pub fn mend(&mut self) {
         self.cuts.clear();
     }

@@ -1,4 +1,4 @@
-//! Runs on all processors, told in order.
+//! Runs independent simulations on all CPUs and reports their results in order.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -6,7 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::thread;
 
-/// Runs each number on whichever thread is free, and tells of them in order.
+/// Calls `run` for each of `numbers` on a pool of threads, and passes each result to `report` on the calling
+/// thread, in ascending order.
+///
+/// # Panics
+///
+/// Panics if `run` or `report` panics.
 pub fn run_all<T: Send>(numbers: Range<u64>, run: impl Fn(u64) -> T + Sync, mut tell: impl FnMut(u64, T)) {
     let threads = thread::available_parallelism().map_or(1, usize::from);
     let (next, (done, outcomes)) = (AtomicU64::new(numbers.start), mpsc::channel());
@@ -39,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_are_told_in_order() {
+    fn results_are_reported_in_order() {
         let mut told = Vec::new();
         run_all(3..50, |number| number * 2, |number, outcome| told.push((number, outcome)));
         assert_eq!(told, (3..50).map(|number| (number, number * 2)).collect::<Vec<_>>());

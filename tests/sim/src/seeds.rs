@@ -1,59 +1,78 @@
-//! A run with crashes of every kind in it, from one number.
+//! The single-member scenario: a random workload with repeated shutdowns, kills and power cuts.
+//!
+//! One seed determines the whole run. [`crate::cluster`] has the corresponding scenario for several members.
 
 use engine::disk::mem::Fault;
 
 use crate::checker::Tally;
-use crate::coverage::Goals;
+use crate::coverage::Coverage;
 use crate::outcome::Outcome;
 use crate::world::{Stop, World};
 
-/// How a run went.
+/// The result of a run in which all checks passed. Two runs of the same seed must produce equal reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Passed {
-    /// See [`crate::trace::Trace::hash`].
+    /// The hash of the run's trace. See [`crate::trace::Trace::hash`].
     pub trace: u64,
-    /// What was judged.
+    /// Counts of what was checked.
     pub tally: Tally,
-    /// What was come across.
-    pub goals: Goals,
+    /// The coverage points that the run reached.
+    pub coverage: Coverage,
 }
 
 impl Passed {
-    /// A run that came to its end.
+    /// Collects the report of a finished run.
     pub fn of(world: &World) -> Passed {
-        Passed { trace: world.trace.hash(), tally: world.judge.tally, goals: world.goals() }
+        Passed { trace: world.trace.hash(), tally: world.judge.tally, coverage: world.coverage() }
     }
 }
 
-/// Lives of a member in one run, at most.
+/// The maximum number of times that the process is stopped or crashed in the main loop of a run.
 const LIVES_MAX: u64 = 8;
 
-/// Calls in one life, at most.
+/// The maximum number of client calls between two restarts.
 const CALLS_MAX: u64 = 120;
 
-/// Runs a seed to its end. Errors: what went wrong, in a sentence.
+/// Runs the single-member scenario for `seed`.
+///
+/// # Errors
+///
+/// Returns the failure message if a check fails, the replica reports an error, or the code panics.
 pub fn run(seed: u64) -> Result<Passed, String> {
     let mut world = World::new(seed);
     Outcome::of_sound(|| run_in(&mut world)).into_result()?;
     Ok(Passed::of(&world))
 }
 
-/// Runs a seed twice: both must be the same to the last event, or no failure could be repeated.
+/// Runs the single-member scenario twice to check that it is deterministic, which is what makes failures
+/// reproducible.
+///
+/// # Errors
+///
+/// Returns a message if a run fails or the two runs differ.
 pub fn run_twice(seed: u64) -> Result<Passed, String> {
     twice(seed, run)
 }
 
-/// The same for runs of another kind.
+/// Calls `run` twice with `seed` and checks that both reports are equal.
+///
+/// # Errors
+///
+/// Returns a message if a run fails or the two runs differ.
 pub fn twice(seed: u64, run: fn(u64) -> Result<Passed, String>) -> Result<Passed, String> {
     let first = run(seed)?;
     let again = run(seed)?;
     if first == again {
         return Ok(first);
     }
-    Err(format!("a second run differs: {first:?}, then {again:?}"))
+    Err(format!("the run is not deterministic: the first result was {first:?}, the second {again:?}"))
 }
 
-/// The run of [`run`], in a world that the caller keeps.
+/// Runs the single-member scenario in `world`, so that the caller can examine the trace afterwards.
+///
+/// # Errors
+///
+/// Returns the first violation or replica error.
 pub fn run_in(world: &mut World) -> Result<(), Stop> {
     world.open()?;
     let lives = 2 + world.pcg.below(LIVES_MAX - 1);
@@ -78,12 +97,12 @@ pub fn run_in(world: &mut World) -> Result<(), Stop> {
     world.inspect()
 }
 
-/// Some events, and then the end: in good order, by a signal, or by the power.
+/// Runs some events and then ends the process by a graceful shutdown, a kill or a power cut.
 fn end_life(world: &mut World, calls: u64) -> Result<(), Stop> {
     if world.pcg.one_in(6) {
         return world.stop();
     }
-    // A call takes about five, so most lives end in the middle of their calls.
+    // A call takes about five events, so most crashes happen while calls are in flight.
     for _ in 0..world.pcg.below(7 * calls) {
         if world.pcg.one_in(50) {
             let events = world.pcg.below(40);
@@ -99,7 +118,7 @@ fn end_life(world: &mut World, calls: u64) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Opens again; sometimes the power fails on the way.
+/// Restarts the process, sometimes with one or more power cuts during recovery.
 fn reopen(world: &mut World) -> Result<(), Stop> {
     while world.pcg.one_in(4) {
         let at = world.disk().operations() + world.pcg.below(30);

@@ -1,5 +1,9 @@
-//! Calls under way: what `net` does for real clients, without sockets. A write waits for its answer, a read for its
-//! index, and both for what is cold; then the answer's records are copied out.
+//! Executes client calls on a replica. This module stands in for the service layer of the `net` crate,
+//! without sockets or protobuf.
+//!
+//! A write waits until it is applied, and a linearizable read waits for its read index. Either may also wait
+//! for data to be loaded after a cache miss. The records that the response refers to are then copied into an
+//! owned [`Reply`].
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -19,40 +23,42 @@ use engine::types::{LeaseId, Revision, Seq};
 use crate::call::{Kv, Op, Reply, Request};
 use crate::checker::kv_of;
 
-/// The call of the world itself, which waits for what its dump found cold.
+/// The call ID that the simulator uses for its own reads when it inspects a store.
 pub const PROBE: CallId = CallId(u64::MAX >> 1);
 
-/// Keys a read passes in one go; small, so that writes come between.
+/// The number of keys that a read processes in one step. It is small so that writes interleave with reads.
 const SLICE: Budget = Budget(20);
 
-/// Calls under way.
+/// The calls in flight on one thread of a process.
 #[derive(Debug, Default)]
 pub struct Serving {
     calls: BTreeMap<u64, Stage>,
-    /// [`PROBE`] may go on.
+    /// Set when the [`INSPECTION_CALL`] may resume.
     pub probe_may_go: bool,
-    /// Or it may ask again: a late message made another member the leader.
+    /// Set when the [`INSPECTION_CALL`] has failed and must be retried, for example because a delayed message
+    /// caused a leader change.
     pub probe_refused: bool,
 }
 
+/// The progress of one call.
 #[derive(Debug)]
 enum Stage {
-    /// A write that was admitted.
+    /// A write has been proposed and is waiting to be applied.
     Write,
-    /// A read whose index is published; it begins now.
+    /// A read starts as soon as its read index has been published.
     Begin,
-    /// A range in slices.
+    /// A range read is being executed incrementally.
     Range(Box<RangeTask>),
-    /// A transaction that only reads, in slices.
+    /// A read-only transaction is being executed incrementally.
     Txn(Box<ReadTxn>),
-    /// A renewal that waits.
+    /// A lease renewal is waiting for the replica.
     Renew,
-    /// The answer is there, its records, which somebody saw at this revision, are copied.
+    /// The response is ready, and its records must be copied. The revision stays pinned until then.
     Copy(Box<Response>, Revision),
 }
 
 impl Stage {
-    /// The oldest revision it needs.
+    /// Returns the oldest revision that the call needs, which must not be reclaimed.
     fn pinned(&self) -> Option<Revision> {
         match self {
             Stage::Write | Stage::Begin | Stage::Renew => None,
@@ -63,24 +69,28 @@ impl Stage {
     }
 }
 
-/// What becomes of a call for now.
+/// The state of a call after it has been advanced as far as possible.
 #[derive(Debug)]
 pub enum Served {
-    /// It waits.
+    /// The call is waiting for an event from the replica.
     Waiting,
-    /// It used its slice up and wants another.
+    /// The call has used up its budget. The caller must schedule another [`CallTable::advance`].
     Again,
-    /// It is answered.
+    /// The call has completed with this reply.
     Done(Reply),
 }
 
 impl Serving {
-    /// The oldest revision that a call under way needs.
+    /// Returns the oldest revision that any call in flight needs.
     pub fn oldest_pin(&self) -> Option<Revision> {
         self.calls.values().filter_map(Stage::pinned).min()
     }
 
-    /// Takes a call on.
+    /// Starts any kind of call on the replica thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if a read encounters corrupt data.
     pub fn begin(
         &mut self,
         now: Instant,
@@ -103,7 +113,11 @@ impl Serving {
         self.begin_read(now, call, request, replica)
     }
 
-    /// Takes a call on that only reads.
+    /// Starts a read-only call, on either the replica thread or a frontend thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if the read encounters corrupt data.
     pub fn begin_read(
         &mut self,
         now: Instant,
@@ -130,7 +144,13 @@ impl Serving {
         }
     }
 
-    /// The replica has news of a call.
+    /// Handles an event from the replica. Returns the ID of the affected call and its new status.
+    ///
+    /// `request` looks up the request of a call by its ID.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if the call encounters corrupt data.
     pub fn on_event(
         &mut self,
         now: Instant,
@@ -156,7 +176,9 @@ impl Serving {
             },
             Event::Go { call } if matches!(self.calls.get(&call.0), Some(Stage::Renew)) => {
                 self.calls.remove(&call.0);
-                let Request::Renew(id) = request(call.0) else { unreachable!("only renewals wait so") };
+                let Request::Renew(id) = request(call.0) else {
+                    unreachable!("a call in the Renew stage is a renewal")
+                };
                 Ok((call.0, self.renew(now, call.0, id, replica)))
             }
             Event::Go { call } => Ok((call.0, self.advance(call.0, &request(call.0), replica)?)),
@@ -168,20 +190,29 @@ impl Serving {
         }
     }
 
-    /// A call cannot be served.
+    /// Ends a call with `error`.
     pub fn refuse(&mut self, call: u64, error: ApiError) -> Served {
         self.calls.remove(&call);
         Served::Done(Reply::Refused(error))
     }
 
-    /// Goes on with a call.
+    /// Advances a call until it completes, uses up its budget, or has a cache miss. After a cache miss this
+    /// also starts loading the data.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if the call encounters corrupt data.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the call is not in flight, or is a write or renewal that is still waiting for the replica.
     pub fn advance(
         &mut self,
         call: u64,
         request: &Request,
         backend: &mut impl Backend,
     ) -> Result<Served, Fatal> {
-        let mut stage = self.calls.remove(&call).expect("a call under way");
+        let mut stage = self.calls.remove(&call).expect("the call is in flight");
         loop {
             match step(&mut stage, request, backend) {
                 Ok(Step::To(next)) => stage = next,
@@ -200,6 +231,7 @@ impl Serving {
     }
 }
 
+/// The result of one step of a call.
 enum Step {
     To(Stage),
     More,
@@ -210,8 +242,8 @@ fn step(stage: &mut Stage, request: &Request, backend: &impl Backend) -> Result<
     let view = backend.view();
     let refused = |error| Ok(Step::Done(Reply::Refused(error)));
     match stage {
-        Stage::Renew => unreachable!("a renewal has no steps: {request:?}"),
-        Stage::Write => unreachable!("a write has no steps of its own: {request:?}"),
+        Stage::Renew => unreachable!("a waiting renewal cannot be advanced: {request:?}"),
+        Stage::Write => unreachable!("a write cannot be advanced before it is applied: {request:?}"),
         Stage::Begin => match request {
             Request::Op(Op::Range(asked)) => {
                 let asked = asked.as_engine();
@@ -232,7 +264,7 @@ fn step(stage: &mut Stage, request: &Request, backend: &impl Backend) -> Result<
             Request::Op(Op::Txn(txn)) => {
                 Ok(Step::To(Stage::Txn(Box::new(ReadTxn::new(&view, &txn.as_engine())))))
             }
-            other => unreachable!("{other:?} is no read"),
+            other => unreachable!("{other:?} is not a read"),
         },
         Stage::Range(task) => Ok(match task.advance(&view, &mut SLICE.clone())? {
             Progress::Done(answer) => Step::To(Stage::Copy(Box::new(Response::Range(answer)), task.pinned())),
@@ -249,7 +281,8 @@ fn step(stage: &mut Stage, request: &Request, backend: &impl Backend) -> Result<
     }
 }
 
-/// About the bytes of the request's message; it only matters that it is below the limit.
+/// Estimates the size of the request message in bytes. It only matters that the result is below the request
+/// size limit.
 fn message_len(request: &Request) -> usize {
     let mut bytes = Vec::new();
     if let Some(write) = request.as_write() {
@@ -258,7 +291,16 @@ fn message_len(request: &Request) -> usize {
     bytes.len()
 }
 
-/// Copies the records that an answer names.
+/// Converts a response to an owned [`Reply`] by copying the records that it refers to.
+///
+/// # Errors
+///
+/// Returns [`CacheMiss`] if a record must be loaded first.
+///
+/// # Panics
+///
+/// Panics if a record does not exist, if the response's precomputed encoded length is wrong, or if simulated
+/// clients never cause this kind of response.
 pub fn copy(response: &Response, backend: &impl Backend) -> Result<Reply, Cold> {
     let op = match response {
         Response::Range(answer) => return copy_range(answer, backend),
@@ -269,7 +311,7 @@ pub fn copy(response: &Response, backend: &impl Backend) -> Result<Reply, Cold> 
         Response::LeaseGrant { revision, .. } => return Ok(Reply::Granted { revision: revision.0 }),
         Response::LeaseRevoke { revision, .. } => return Ok(Reply::Revoked { revision: revision.0 }),
         Response::LeaseCheckpoint { .. } | Response::Members { .. } | Response::Auth { .. } => {
-            unreachable!("no client asks for it")
+            unreachable!("simulated clients never send this kind of request")
         }
         Response::Alarm { revision, alarms } => {
             return Ok(Reply::Alarm { revision: revision.0, alarms: alarms.clone() });
@@ -301,7 +343,7 @@ fn copy_op(op: &OpAnswer, backend: &impl Backend) -> Result<Reply, Cold> {
 fn copy_range(answer: &RangeAnswer, backend: &impl Backend) -> Result<Reply, Cold> {
     let kvs = match &answer.kvs {
         Kvs::List(list) => copy_list(list, backend)?,
-        Kvs::Walk(_) => unreachable!("no simulated answer has that many keys"),
+        Kvs::Walk(_) => unreachable!("simulated ranges are too small to be streamed"),
     };
     Ok(Reply::Range { revision: answer.revision.0, kvs, more: answer.more, count: answer.count })
 }
@@ -310,13 +352,13 @@ fn copy_list(list: &KvList, backend: &impl Backend) -> Result<Vec<Kv>, Cold> {
     let kvs: Vec<Kv> =
         list.seqs.iter().map(|seq| copy_record(*seq, list.keys_only, backend)).collect::<Result<_, _>>()?;
     let encoded: usize = kvs.iter().map(encoded_len).sum();
-    assert_eq!(list.encoded_len, encoded as u64, "the promised length of an answer with {kvs:?}");
+    assert_eq!(list.encoded_len, encoded as u64, "wrong precomputed length for a response with {kvs:?}");
     Ok(kvs)
 }
 
 fn copy_record(seq: Seq, key_only: bool, backend: &impl Backend) -> Result<Kv, Cold> {
     let record = backend.view().history.record(seq)?;
-    let record = record.unwrap_or_else(|| panic!("an answer names record {seq}, which is not there"));
+    let record = record.unwrap_or_else(|| panic!("a response refers to record {seq}, which does not exist"));
     let mut kv = kv_of(&record.fields());
     if key_only {
         kv.value.clear();
@@ -324,7 +366,8 @@ fn copy_record(seq: Seq, key_only: bool, backend: &impl Backend) -> Result<Kv, C
     Ok(kv)
 }
 
-/// Bytes of a version as a `repeated KeyValue` field, counted by hand.
+/// Returns the encoded size of `kv` as an element of a `repeated KeyValue` field. It is computed
+/// independently of the engine.
 fn encoded_len(kv: &Kv) -> usize {
     let varint = |value: u64| (0..10).find(|n| value >> (7 * (n + 1)) == 0).unwrap_or(9) + 1;
     let bytes = |len: usize| if len == 0 { 0 } else { 1 + varint(len as u64) + len };

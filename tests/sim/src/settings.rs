@@ -1,5 +1,7 @@
-//! Sizes and speeds of a run: small, so that every boundary of the product comes up within a few hundred calls, and
-//! different for every seed.
+//! The randomized parameters of a run: the clients, the disk latency and the replica configuration.
+//!
+//! Sizes are far smaller than in production, so that a few hundred calls cross every boundary, such as the
+//! end of a WAL segment or a checkpoint. Each seed uses different values.
 
 use std::time::Duration;
 
@@ -13,24 +15,24 @@ use engine::{pager, wal};
 
 use crate::call::MEMBER;
 
-/// What shapes a run.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Clients, each with one call at a time.
+    /// The number of clients. Each client has at most one call in flight.
     pub clients: usize,
-    /// Longest pause of a client between two calls.
+    /// The maximum time that a client normally waits between two calls, in microseconds.
     pub think_us_max: u64,
-    /// Clients rest now and then, so that leases run out.
+    /// Whether clients occasionally stay idle for long enough that leases expire.
     pub rests: bool,
-    /// Disks of members fail, fill and rot as well, and clients ask elsewhere.
+    /// Whether the disks of cluster members also fail, fill up and suffer bit rot.
     pub rough: bool,
-    /// Another core of each member serves watchers and half of the reads.
+    /// Whether each member has a frontend thread, which serves all watchers and half of the reads.
     pub elsewhere: bool,
-    /// So long a client of several members waits for an answer; if none, as long as the member does.
+    /// How long a client waits for a reply. With `None` it waits until the member responds or exits.
     pub patience: Option<Duration>,
-    /// Usual time of a disk operation.
+    /// The mean latency of a disk operation, in microseconds.
     disk_us: u64,
-    /// One operation in this many takes a hundred times as long.
+    /// One in this many disk operations takes 100 times as long.
     stall_one_in: u64,
     mode: wal::Mode,
     seal_after: Duration,
@@ -45,15 +47,17 @@ pub struct Settings {
     comparisons: Schedule,
 }
 
-/// Longest request, in bytes.
+/// The maximum size of a request, in bytes.
 const REQUEST_BYTES_MAX: usize = 48 << 10;
 
-/// Every other run notes how long leases have left: so often that many get a note, and seldom enough that one which outlives
-/// a renewal takes more from a lease than a new leader adds.
+/// The interval between lease checkpoints, which about half of the runs enable.
+///
+/// It is short enough that many leases get a checkpoint. It is long enough that a checkpoint that wrongly
+/// survives a renewal shortens the lease by more than a new leader extends it, so that the checker notices.
 const LEASE_NOTES: Duration = Duration::from_secs(2);
 
 impl Settings {
-    /// Drawn from a seed.
+    /// Draws the settings for a single-member run.
     pub fn new(pcg: &mut Pcg) -> Settings {
         let depth = 1 + pcg.below(4) as usize;
         let mode = if pcg.one_in(4) { wal::Mode::Fdatasync } else { wal::Mode::Dsync { depth } };
@@ -88,7 +92,8 @@ impl Settings {
         }
     }
 
-    /// The same for a member of several: what it sends the others at once, and what it keeps for them.
+    /// Draws the settings for a cluster run. These also vary how much a leader sends at once, how many
+    /// entries it retains for followers, and whether corruption checks run.
     pub fn of_group(pcg: &mut Pcg, rough: bool) -> Settings {
         let mut settings = Settings::new(pcg);
         settings.rough = rough;
@@ -99,7 +104,8 @@ impl Settings {
         settings.append_bytes_max = [Some(1), Some(400), None][pcg.below(3) as usize];
         settings.inflight_count_max = [Some(1), Some(3), None, None][pcg.below(4) as usize];
         settings.kept_entries_max = [Some(0), Some(20), None][pcg.below(3) as usize];
-        // Whoever compares members finds nothing: the judge knows who raised which alarm.
+        // Corruption checks must never find a difference. If one raised an alarm, the checker would report
+        // it, because no client requested it.
         let mut own = pcg.clone();
         if own.one_in(4) {
             let mut every = || Some(Duration::from_millis(200 + own.below(3_000)));
@@ -108,17 +114,18 @@ impl Settings {
         settings
     }
 
-    /// Every start makes a checkpoint as soon as it has applied an entry of its own.
+    /// Makes every process write a checkpoint as soon as it has applied one entry.
     pub fn checkpoint_at_once(&mut self) {
         self.checkpoint_entries = 1;
     }
 
-    /// Whoever missed anything gets the whole state.
+    /// Makes members retain no log entries for followers, so that a follower that falls behind needs a
+    /// snapshot.
     pub fn keep_no_log(&mut self) {
         self.kept_entries_max = Some(0);
     }
 
-    /// The member's configuration.
+    /// Returns the replica configuration for these settings.
     pub fn replica(&self) -> Config {
         let mut config = Config::new(0xc1, MEMBER, 1);
         config.request_bytes_max = REQUEST_BYTES_MAX;
@@ -139,7 +146,8 @@ impl Settings {
         config.history = self.history;
         config.apply_slice = self.apply_slice;
         config.reclaim = self.reclaim;
-        // A mapping of its own for each of thousands of openings: small ones.
+        // The data directory is opened thousands of times, each time with a new memory mapping, so keep the
+        // mappings small.
         config.map = pager::Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };
         config.reserve_bytes = 32 << 10;
         config.checkpoint_entries = self.checkpoint_entries;
@@ -150,7 +158,7 @@ impl Settings {
         config
     }
 
-    /// How long an operation takes.
+    /// Draws the latency of one disk operation.
     pub fn latency(&self, pcg: &mut Pcg, op: &Op) -> Duration {
         let usual = match op {
             Op::Read { .. } => self.disk_us / 2,

@@ -1,10 +1,10 @@
-//! What happened in a run, as one number: two runs of a seed must agree on it.
+//! The trace of a run: one line for each significant event. Two runs of a seed must have the same trace.
 
-/// FNV-1a, 64 bits.
+/// Accumulates a 64-bit FNV-1a hash of the trace, and optionally keeps its text.
 #[derive(Clone, Debug)]
 pub struct Trace {
     hash: u64,
-    /// Lines of the run, if somebody reads them.
+    /// The lines of the trace. They are collected only if the caller sets this to `Some`.
     pub lines: Option<Vec<String>>,
 }
 
@@ -18,7 +18,7 @@ impl Default for Trace {
 }
 
 impl Trace {
-    /// Adds what happened.
+    /// Appends `line`, which should end with a newline.
     pub fn note(&mut self, what: std::fmt::Arguments<'_>) {
         let _ = std::fmt::write(self, what);
         if let Some(lines) = &mut self.lines {
@@ -26,7 +26,7 @@ impl Trace {
         }
     }
 
-    /// Everything so far.
+    /// Returns the hash of all lines so far.
     pub fn hash(&self) -> u64 {
         self.hash
     }
@@ -41,7 +41,8 @@ impl std::fmt::Write for Trace {
     }
 }
 
-/// Shortens runs of one character, which is what long keys and values are made of.
+/// Abbreviates each run of more than ten equal characters, for example to `x*700`. The workload's long keys
+/// and values consist of such runs.
 pub fn brief(text: &str) -> String {
     let mut out = String::new();
     let mut chars = text.chars().peekable();

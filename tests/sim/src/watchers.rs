@@ -1,14 +1,18 @@
-//! What simulated watchers were told, and whether it could be right: the nine guarantees of etcd's watch API, decided
-//! without the product's code.
+//! Checks the events that a watcher receives against the nine guarantees of etcd's watch API.
 //!
-//! | guarantee | where |
-//! |---|---|
-//! | ordered, unique, atomic | [`Watcher::hear`]: revisions rise from response to response, none is in two |
-//! | reliable, filtered, previous values, resumable | [`Watcher::settle`]: exactly the changes of the model, over all lives of the server |
-//! | bookmarkable | the same, up to the revision of each news of progress |
-//! | compaction is told | [`Watcher::cancelled`], and [`Watcher::settle`] for watchers that should have been |
+//! The checks use the [`Model`] and none of the engine's code. [`crate::watching`] drives the watch streams
+//! and passes their responses to this module.
 //!
-//! A watcher outlives the server: after a crash it asks for what follows the last revision it has seen.
+//! - Ordered, unique and atomic: [`Watcher::on_events`] checks that revisions increase and that no revision
+//!   appears in two responses.
+//! - Reliable, filtered, resumable, and with previous values: [`Watcher::verify`] checks that the events are
+//!   exactly the model's changes, across all restarts.
+//! - Bookmarkable: [`Watcher::verify`] checks that no event is missing up to a progress notification.
+//! - Compaction is reported: [`Watcher::on_compacted`] rejects a wrong cancellation, and [`Watcher::verify`]
+//!   a missing one.
+//!
+//! A watcher outlives the server process. After a restart it resumes after the last revision that it
+//! received.
 
 use bytes::Bytes;
 use engine::disk::pcg::Pcg;
@@ -16,46 +20,49 @@ use engine::disk::pcg::Pcg;
 use crate::call::{Keys, Kv};
 use crate::model::{Change, Model};
 
-/// An event as it was told.
+/// An event that a watcher received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
-    /// Its revision.
+    /// The revision of the event.
     pub revision: i64,
-    /// What it did.
+    /// The put or delete that the event reports.
     pub change: Change,
-    /// The value before.
+    /// The previous version of the key, if the event included it.
     pub prev: Option<Kv>,
 }
 
-/// A watcher as its client knows it.
+/// The client-side state of one watcher.
 #[derive(Clone, Debug)]
 pub struct Watcher {
-    /// What it watches.
+    /// The watched keys.
     pub keys: Keys,
-    /// Without puts, without deletes.
+    /// Whether to filter out puts (index 0) and deletes (index 1).
     pub filters: [bool; 2],
-    /// With previous values.
+    /// Whether events include the previous version of the key.
     pub prev_kv: bool,
-    /// With news of progress.
+    /// Whether the watcher requests periodic progress notifications.
     pub progress_notify: bool,
-    /// The revision it asks for next; 0 while the server has not said what the next one is.
+    /// The revision from which the watcher starts or resumes. It is 0 for a watcher that starts at the
+    /// current revision, until the server confirms its creation.
     pub next: i64,
-    /// The first revision it owes.
+    /// The first revision that has not been verified yet.
     first: i64,
+    /// The events received since the last verification.
     told: Vec<Told>,
-    /// All events up to this revision were told.
+    /// The highest revision in a progress notification. All events up to it must have been received.
     complete: i64,
-    /// The compaction when it was asked for last. What was written and overwritten in that revision is dead, and a watcher
-    /// from there need not hear of it, as in etcd.
+    /// The compaction revision when the watcher was last created or resumed. As in etcd, the watcher may miss
+    /// a change that was overwritten within that same revision.
     pub compacted: i64,
-    /// It was asked for below a compaction that was known then, and must be cancelled.
+    /// Whether the watcher was created below the compaction revision, so that the server must cancel it.
     pub doomed: bool,
-    /// It is over.
+    /// Whether the server has cancelled the watcher.
     pub over: bool,
 }
 
 impl Watcher {
-    /// One that is about to be asked for, when the newest revision is about `current`.
+    /// Returns a watcher of `keys` with random options. It starts either at the server's current revision or
+    /// at a revision near `current`.
     pub fn new(pcg: &mut Pcg, keys: Keys, current: i64) -> Watcher {
         let next = match pcg.below(5) {
             0 | 1 => 0,
@@ -77,7 +84,7 @@ impl Watcher {
         }
     }
 
-    /// It was created, when the revision was `current`.
+    /// Records that the server confirmed the watcher's creation at revision `current`.
     pub fn created(&mut self, current: i64) {
         if self.next == 0 {
             self.next = current + 1;
@@ -87,26 +94,35 @@ impl Watcher {
         }
     }
 
-    /// A response with events, and the revision of its header.
+    /// Records a response that contains `events` and has the revision `header` in its header.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if there are no events, or if they are repeated, out of order or newer than the
+    /// header.
     pub fn hear(&mut self, header: i64, events: Vec<Told>) -> Result<(), String> {
         let (Some(first), Some(last)) = (events.first(), events.last()) else {
-            return Err("a response without events".into());
+            return Err("received a watch response without events".into());
         };
         if first.revision < self.next {
             return Err(format!(
-                "a watcher was told {first:?} again, or out of order: {} was next",
+                "a watcher received {first:?} twice or out of order; expected revision {} or later",
                 self.next
             ));
         }
         if !events.is_sorted_by_key(|event| event.revision) || header < last.revision {
-            return Err(format!("a watcher was told {events:?} under the header of revision {header}"));
+            return Err(format!(
+                "a watcher received events that are unsorted or newer than the header \
+                 revision {header}: {events:?}"
+            ));
         }
         self.next = last.revision + 1;
         self.told.extend(events);
         Ok(())
     }
 
-    /// News of progress; those for a whole stream are not for a watcher that is over.
+    /// Records a progress notification. A notification for the whole stream does not apply to a cancelled
+    /// watcher.
     pub fn progress(&mut self, revision: i64) {
         if self.over {
             return;
@@ -115,19 +131,34 @@ impl Watcher {
         self.next = self.next.max(revision + 1);
     }
 
-    /// The server cancelled it, because of the compaction at `compacted`.
+    /// Records that the server cancelled the watcher because of the compaction at `compacted`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if the watcher did not need any compacted revision.
     pub fn cancelled(&mut self, compacted: i64) -> Result<(), String> {
         self.over = true;
         if self.next < compacted {
             return Ok(());
         }
-        Err(format!("a watcher at {} was cancelled by the compaction at {compacted}", self.next))
+        Err(format!(
+            "a watcher at revision {} was wrongly cancelled by the compaction at {compacted}",
+            self.next
+        ))
     }
 
-    /// Compares with what is stored. With `all`, nothing may be missing.
+    /// Compares the events received since the last verification with `model`.
+    ///
+    /// `compacted` is the store's compaction revision. If `all` is true, the stream has been drained, so the
+    /// watcher must have received every event up to the model's revision.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if an event is missing, unexpected or wrong, or if a required cancellation is
+    /// missing.
     pub fn settle(&mut self, model: &Model, compacted: i64, all: bool) -> Result<(), String> {
         if self.doomed && !self.over && all {
-            return Err(format!("a watcher from {} was not told that it is compacted", self.first));
+            return Err(format!("a watcher from compacted revision {} was not cancelled", self.first));
         }
         if self.first == 0 {
             return Ok(());
@@ -139,7 +170,7 @@ impl Watcher {
         };
         if told_up_to > model.revision() {
             return Err(format!(
-                "a watcher was told of revision {told_up_to}; the store ends at {}",
+                "a watcher received revision {told_up_to}, but the store ends at {}",
                 model.revision()
             ));
         }
@@ -154,8 +185,8 @@ impl Watcher {
                         continue;
                     }
                     return Err(format!(
-                        "a watcher from {} of {:?} missed {change:?} at revision {revision}; it was told {:?}, and \
-                         complete up to {}, and came last when the compaction was {}",
+                        "a watcher from revision {} of {:?} missed {change:?} at revision {revision}; it \
+                         received {:?} and progress up to {}, and was last resumed after compaction {}",
                         self.first, self.keys, self.told, self.complete, self.compacted
                     ));
                 };
@@ -164,11 +195,11 @@ impl Watcher {
         }
         if let Some(more) = told.next() {
             return Err(format!(
-                "a watcher of {:?} was told {more:?}, which is not its or not so",
+                "a watcher of {:?} received {more:?}, which matches no expected event",
                 self.keys
             ));
         }
-        // What was compared need not be compared again.
+        // The next verification continues after the revisions that were just checked.
         self.first = self.first.max(up_to + 1);
         self.told.clear();
         Ok(())
@@ -179,6 +210,7 @@ impl Watcher {
         !filtered && self.keys.contains(&change.key)
     }
 
+    /// Checks the previous value in an event. It may be absent if the preceding revision has been compacted.
     fn check_prev(&self, told: &Told, model: &Model, compacted: i64) -> Result<(), String> {
         let before = told.revision - 1;
         let created = told.change.kv.as_ref().is_some_and(|kv| kv.created == told.revision);
@@ -191,7 +223,7 @@ impl Watcher {
     }
 }
 
-/// A key or a range of the workload's keys.
+/// Returns a random key or key range within the workload's key space.
 pub fn any_keys(pcg: &mut Pcg) -> Keys {
     let key = |pcg: &mut Pcg| Bytes::from(format!("k{:03}", pcg.below(9)));
     match pcg.below(5) {

@@ -1,5 +1,8 @@
-//! Watch streams: the product's [`Watchers`] in the place of `net`'s, and clients that create, cancel, read, stop
-//! reading, and come again after every crash.
+//! Simulated watch clients and their streams.
+//!
+//! This module drives the engine's [`Watchers`] in place of the service layer of the `net` crate. Clients
+//! create and cancel watchers, read responses, sometimes stop reading, and reconnect after every restart.
+//! [`crate::watchers`] checks what they receive.
 
 use std::time::{Duration, Instant};
 
@@ -16,13 +19,14 @@ use crate::model::{Change, Model};
 use crate::watchers::{Told, Watcher, any_keys};
 use bytes::Bytes;
 
-/// The call of watchers that wait for something cold; they look again at every turn.
+/// The call ID under which watchers load data after a cache miss. Its resume events are ignored, because
+/// watchers are polled in every iteration anyway.
 pub const COLD: CallId = CallId((u64::MAX >> 1) - 1);
 
 const STREAMS: usize = 3;
 const WATCHERS_MAX: usize = 12;
 
-/// All watch clients of a run, and the product's part while a process lives.
+/// The watch clients of one node. They outlive the node's processes.
 #[derive(Clone, Debug)]
 pub struct Watching {
     pcg: Pcg,
@@ -30,46 +34,48 @@ pub struct Watching {
     config: watch::Config,
 }
 
-/// The product's part.
+/// The server-side state of the watch streams, which is lost when the process exits.
 #[derive(Debug)]
 pub struct Serving {
     core: Watchers,
     streams: Vec<StreamId>,
-    /// A batch that was given out, by stream.
+    /// For each stream, the batch that is being read and the events read from it so far.
     batches: Vec<Option<(Batch, Vec<Told>)>>,
 }
 
 impl Serving {
-    /// The oldest revision that a watcher needs.
+    /// Returns the oldest revision that any watcher needs, which must not be reclaimed.
     pub fn oldest(&mut self, now: Instant) -> Option<Revision> {
         self.core.oldest(now)
     }
 }
 
-/// The client of one stream.
+/// The client of one watch stream.
 #[derive(Clone, Debug, Default)]
 struct Client {
+    /// Whether the client is currently reading from its stream.
     reads: bool,
-    /// Asked for in this life of the server and not answered yet.
+    /// Watchers whose creation the current process has not confirmed yet, in request order.
     asked: Vec<Watcher>,
+    /// Confirmed watchers with their watch IDs.
     watchers: Vec<(i64, Watcher)>,
 }
 
 impl Watching {
-    /// For one seed.
+    /// Creates the clients and draws the server's watch configuration from `seed`.
     pub fn new(seed: u64) -> Watching {
         let mut pcg = Pcg::new(seed ^ 0x3a7c);
         let config = watch::Config {
             progress_interval: Duration::from_millis(1 + pcg.below(20)),
             queue_max: 1 + pcg.below(12) as usize,
             batch_revisions_max: 1 + pcg.below(5) as u32,
-            // A stretch of simulated time is longer than a real client may stall.
+            // Simulated clients stall for longer than the production limit allows, so raise the limit.
             lag: watch::Limits { time_max: Duration::from_secs(3600), ..watch::Limits::default() },
         };
         Watching { pcg, clients: vec![Client { reads: true, ..Client::default() }; STREAMS], config }
     }
 
-    /// The server has started: every client opens its stream and asks for what it has not seen.
+    /// Connects to a process that has just started. Each client opens a stream and resumes its watchers.
     pub fn serve(&mut self, now: Instant, backend: &impl Backend) -> Serving {
         let mut core = Watchers::new(self.config);
         let streams: Vec<StreamId> = (0..STREAMS as u64).map(|n| core.open(now, n)).collect();
@@ -84,7 +90,12 @@ impl Watching {
         Serving { core, streams, batches: vec![None; STREAMS] }
     }
 
-    /// After each turn of the replica. Errors: what a watcher may not be told.
+    /// Runs one event-loop iteration. The server matches new revisions, one client may take a random action,
+    /// and each client may read a few messages.
+    ///
+    /// # Errors
+    ///
+    /// The outer error means that the store is corrupt. The inner error is a violation of a watch guarantee.
     pub fn turn(
         &mut self,
         now: Instant,
@@ -129,7 +140,7 @@ impl Watching {
         }
     }
 
-    /// The client forgets the watcher at once: what is still told of it is nobody's.
+    /// Cancels a random watcher. The client forgets it immediately and ignores its remaining responses.
     fn cancel(&mut self, nth: usize, serving: &mut Serving, backend: &impl Backend) {
         let client = &mut self.clients[nth];
         if !client.watchers.is_empty() {
@@ -139,7 +150,7 @@ impl Watching {
         }
     }
 
-    /// One message of a stream; false if there is none now.
+    /// Reads one message or one event from a stream. Returns `false` if nothing can be read now.
     fn read(
         &mut self,
         nth: usize,
@@ -161,7 +172,7 @@ impl Watching {
                     }
                     Next::More => Ok(true),
                     Next::End => Ok(false),
-                    Next::Lost => Err("what was to be told is lost".to_owned()),
+                    Next::Lost => Err("the records of a pending watch response were reclaimed".to_owned()),
                 });
                 match next {
                     Ok(Ok(true)) => {
@@ -169,7 +180,7 @@ impl Watching {
                         return Ok(Ok(true));
                     }
                     Ok(Ok(false)) => {
-                        let (batch, told) = serving.batches[nth].take().expect("just read");
+                        let (batch, told) = serving.batches[nth].take().expect("the batch was just read");
                         return Ok(self.hear(nth, &batch, told).map(|()| true));
                     }
                     Ok(Err(what)) => return Ok(Err(what)),
@@ -221,13 +232,18 @@ impl Watching {
                 watchers.for_each(|(_, watcher)| watcher.progress(revision.0));
             }
             Message::Canceled { .. } => {}
-            Message::Refused { why, .. } => return Err(format!("a watcher was refused: {why:?}")),
-            Message::Events(_) => unreachable!("events are read apart"),
+            Message::Refused { why, .. } => return Err(format!("the server rejected a watcher: {why:?}")),
+            Message::Events(_) => unreachable!("event batches are handled by the caller"),
         }
         Ok(())
     }
 
-    /// Has every client read all there is. True when nothing is left; then [`Watching::settle`] may ask for all.
+    /// Makes every client read all available messages. Returns `true` if nothing remains to be delivered, in
+    /// which case [`WatchClients::verify`] may be called with `all` set.
+    ///
+    /// # Errors
+    ///
+    /// The outer error means that the store is corrupt. The inner error is a violation of a watch guarantee.
     pub fn drain(
         &mut self,
         now: Instant,
@@ -249,7 +265,11 @@ impl Watching {
         Ok(Ok(idle && counts.behind == 0 && counts.queued == 0))
     }
 
-    /// Compares what was told with what is stored. `all`: nothing is left to be told.
+    /// Verifies every watcher against `model` with [`Watcher::verify`], and then drops the cancelled ones.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first violation of a watch guarantee.
     pub fn settle(&mut self, model: &Model, compacted: i64, all: bool) -> Result<(), String> {
         for client in &mut self.clients {
             for (_, watcher) in &mut client.watchers {
@@ -261,6 +281,7 @@ impl Watching {
     }
 }
 
+/// Sends the create request for a new or resumed watcher.
 fn ask(
     core: &mut Watchers,
     stream: StreamId,

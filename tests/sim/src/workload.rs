@@ -1,5 +1,7 @@
-//! What simulated clients do: few keys, so that they get in each other's way, and values that are never written twice,
-//! so that a value tells who wrote it.
+//! Generates the random requests of the simulated clients.
+//!
+//! The key space is small, so that requests often conflict. Every value is unique, so that the checker can
+//! tell from a stored value which call wrote it.
 
 use bytes::Bytes;
 use engine::disk::pcg::Pcg;
@@ -8,36 +10,37 @@ use engine::validate;
 
 use crate::call::{Compare, Keys, Op, Range, Request, Target, Txn};
 
-/// Shapes a run's requests.
+/// The request generator of one run.
 #[derive(Clone, Debug)]
 pub struct Workload {
-    /// Keys there are.
+    /// The number of distinct keys.
     keys: u64,
-    /// Longest value.
+    /// The maximum length of a value, in bytes.
     value_bytes_max: u64,
-    /// Values written so far.
+    /// The number of values generated so far.
     written: u64,
-    /// Leases asked for so far; their ids count up from here.
+    /// The number of grant requests so far. Lease IDs are consecutive, starting at `first_lease`.
     leases: i64,
     first_lease: i64,
-    /// The lease that the request being made may name, 0 for none.
+    /// The lease that the request being generated may refer to, or 0 for none.
     lease: i64,
 }
 
-/// etcd's default for `--max-txn-ops`.
+/// The maximum number of operations in a transaction. This is etcd's default for `--max-txn-ops`.
 const OPS_MAX: usize = 128;
 
 impl Workload {
-    /// A workload of its own for each seed.
+    /// Creates a generator with a random key count and value size.
     pub fn new(pcg: &mut Pcg) -> Workload {
         let keys = [3, 8, 40, 150][pcg.below(4) as usize];
         let value_bytes_max = [16, 64, 600, 6000][pcg.below(4) as usize];
-        // A run that goes on with another's disk uses ids of its own.
+        // A run that continues from the disk of another run must not reuse its lease IDs.
         let first_lease = 1 + (pcg.below(1 << 40) as i64) * 1000;
         Workload { keys, value_bytes_max, written: 0, leases: 0, first_lease, lease: 0 }
     }
 
-    /// The next request, when the store is at about `revision`.
+    /// Returns the next request. Revisions in the request are chosen relative to `revision`, which should be
+    /// close to the store's current revision.
     pub fn next(&mut self, pcg: &mut Pcg, revision: i64) -> Request {
         self.lease = if pcg.one_in(4) { self.some_lease(pcg) } else { 0 };
         if pcg.one_in(8) {
@@ -54,7 +57,7 @@ impl Workload {
         }
     }
 
-    /// One of the newest, which may be gone; 0 if there was none.
+    /// Returns one of the three newest lease IDs, or 0 if there is none. The lease may no longer exist.
     fn some_lease(&self, pcg: &mut Pcg) -> i64 {
         match self.leases {
             0 => 0,
@@ -77,7 +80,7 @@ impl Workload {
 
     fn key(&self, pcg: &mut Pcg) -> Bytes {
         let number = pcg.below(self.keys);
-        // Some are too long for a tree page's own slot.
+        // Some keys are too long to be stored inline in a tree page.
         let tail = if number.is_multiple_of(11) { "x".repeat(700) } else { String::new() };
         Bytes::from(format!("k{number:03}{tail}"))
     }
@@ -107,12 +110,12 @@ impl Workload {
     }
 
     fn delete(&mut self, pcg: &mut Pcg) -> Op {
-        // Mostly single keys: a store that is always empty tests little.
+        // Most deletes remove a single key, because a store that is usually empty tests little.
         let keys = if pcg.one_in(4) { self.keys(pcg) } else { Keys::one(self.key(pcg)) };
         Op::Delete { keys, prev_kv: pcg.one_in(2) }
     }
 
-    /// Now, or some time between the beginning and slightly in the future.
+    /// Returns a revision that is usually recent, but sometimes old or slightly in the future.
     fn revision(&self, pcg: &mut Pcg, revision: i64) -> i64 {
         match pcg.below(8) {
             0 => revision + 1 + pcg.below(3) as i64,
@@ -142,7 +145,8 @@ impl Workload {
         if pcg.one_in(10) {
             range.min_mod = self.revision(pcg, revision);
         }
-        // What was compacted when is left to the other reads.
+        // Only reads of the current revision are serializable. Reads of past revisions depend on when
+        // compactions took effect, which is checked only for linearizable reads.
         range.serializable = asked == 0 && pcg.one_in(3);
         range
     }
@@ -163,7 +167,7 @@ impl Workload {
     fn txn(&mut self, pcg: &mut Pcg, revision: i64) -> Op {
         loop {
             let txn = self.txn_of(pcg, revision, 0);
-            // What etcd would refuse before it does anything is not asked for.
+            // Generate only transactions that pass etcd's request validation.
             if validate::check_txn(&txn.as_engine(), OPS_MAX).is_ok() {
                 return Op::Txn(txn);
             }
@@ -188,7 +192,8 @@ impl Workload {
         (0..count).map(op).collect()
     }
 
-    /// The race for a key that only one may create.
+    /// Returns a transaction that creates a key if it is absent and reads it otherwise. Only one of several
+    /// competing clients may succeed.
     fn create_once(&mut self, pcg: &mut Pcg) -> Op {
         let key = self.key(pcg);
         let absent =

@@ -1,40 +1,53 @@
-//! `differential`: real etcd and the server under test, call by call.
+//! The `differential` program, which sends the same requests to etcd and to the server under test.
+//!
+//! It exits with 0 if the servers agree, 1 if they differ, and 2 if the test could not be run.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use kontiki_tests::differential::{Rows, run_cases, run_generated};
+use clap::{Parser, ValueEnum};
+
+use kontiki_tests::differential::{Rows, Suite, run_cases, run_generated};
 use kontiki_tests::harness::server::Binary;
 
-const USAGE: &str = "\
-usage: differential [cases|generated|slow] [options]     (cases and generated when none is named)
-  slow               what servers do every five minutes
-  --reference PATH   real etcd; default: etcd in $ETCD_DIR or tests/borrowed/bin/etcd36
-  --subject PATH     the server under test; default: $KONTIKI_BIN or the newest of target/{release,debug}/kontiki
-  --only PREFIX      only cases with a row that starts so
-  --seed N           seed of the generated calls (1)
-  --cases N          how many of them (3000)";
-
+/// Send the same requests to etcd and to the server under test, and compare the responses
+#[derive(Parser)]
+#[command(name = "differential")]
 struct Options {
-    cases: bool,
-    generated: bool,
-    slow: bool,
-    only: Option<String>,
-    seed: u64,
-    count: usize,
+    /// The tests to run
+    #[arg(value_name = "MODE", default_values = ["cases", "generated"])]
+    modes: Vec<Mode>,
+    /// The etcd program to compare with [default: etcd in $ETCD_DIR or tests/borrowed/bin/etcd36]
+    #[arg(long, value_name = "PATH")]
     reference: Option<PathBuf>,
+    /// The server under test [default: $KONTIKI_BIN or the newer of target/{release,debug}/kontiki]
+    #[arg(long, value_name = "PATH")]
     subject: Option<PathBuf>,
+    /// In the modes cases and timing, run only the cases that cover a row whose ID starts with this prefix
+    #[arg(long, value_name = "PREFIX")]
+    only: Option<String>,
+    /// The seed of the generated calls
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u64,
+    /// The number of generated calls
+    #[arg(long = "cases", value_name = "N", default_value_t = 3_000)]
+    count: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Mode {
+    /// The hand-written cases, without the checks that depend on the speed of the machine
+    Cases,
+    /// Random KV calls generated from a seed
+    Generated,
+    /// The hand-written cases, including the checks of elapsed time. Needs an otherwise idle machine
+    Timing,
+    /// The cases for timers that fire every five minutes
+    Slow,
 }
 
 fn main() -> ExitCode {
-    let options = match parse(std::env::args().skip(1)) {
-        Ok(options) => options,
-        Err(error) => {
-            eprintln!("{error}\n{USAGE}");
-            return ExitCode::from(2);
-        }
-    };
-    match run(&options) {
+    match run(&Options::parse()) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -44,56 +57,24 @@ fn main() -> ExitCode {
     }
 }
 
-fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
-    let mut options = Options {
-        cases: false,
-        generated: false,
-        slow: false,
-        only: None,
-        seed: 1,
-        count: 3_000,
-        reference: None,
-        subject: None,
-    };
-    while let Some(arg) = args.next() {
-        let mut value = || args.next().ok_or_else(|| format!("{arg} needs a value"));
-        match arg.as_str() {
-            "cases" => options.cases = true,
-            "generated" => options.generated = true,
-            "slow" => options.slow = true,
-            "--only" => options.only = Some(value()?),
-            "--seed" => options.seed = number(&value()?)?,
-            "--cases" => options.count = number(&value()?)? as usize,
-            "--reference" => options.reference = Some(value()?.into()),
-            "--subject" => options.subject = Some(value()?.into()),
-            _ => return Err(format!("unknown argument {arg}")),
+/// Runs the selected modes and returns whether all of them passed.
+fn run(options: &Options) -> Result<bool, Box<dyn std::error::Error>> {
+    let from_flag =
+        |name, path: &Option<PathBuf>| path.as_ref().map(|path| Binary::at(name, path, "check the path"));
+    let reference = from_flag("reference", &options.reference).unwrap_or_else(Binary::etcd)?;
+    let subject = from_flag("subject", &options.subject).unwrap_or_else(Binary::subject)?;
+    let only = options.only.as_deref();
+    let mut passed = true;
+    for (mode, suite) in [(Mode::Cases, Suite::Standard), (Mode::Timing, Suite::Timing)] {
+        if options.modes.contains(&mode) {
+            passed &= run_cases(&reference, &subject, only, suite)?.print(&Rows::load()?, only.is_none());
         }
     }
-    if !options.cases && !options.generated && !options.slow {
-        (options.cases, options.generated) = (true, true);
+    if options.modes.contains(&Mode::Slow) {
+        passed &= run_cases(&reference, &subject, None, Suite::Slow)?.print(&Rows::load()?, false);
     }
-    Ok(options)
-}
-
-fn number(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| format!("{text} is not a number"))
-}
-
-fn run(options: &Options) -> Result<bool, Box<dyn std::error::Error>> {
-    let given =
-        |name, path: &Option<PathBuf>| path.as_ref().map(|path| Binary::at(name, path, "check the path"));
-    let reference = given("reference", &options.reference).unwrap_or_else(Binary::etcd)?;
-    let subject = given("subject", &options.subject).unwrap_or_else(Binary::subject)?;
-    let mut good = true;
-    if options.cases {
-        let report = run_cases(&reference, &subject, options.only.as_deref(), false)?;
-        good &= report.print(&Rows::load()?, options.only.is_none());
+    if options.modes.contains(&Mode::Generated) {
+        passed &= run_generated(&reference, &subject, options.seed, options.count)?.print();
     }
-    if options.slow {
-        good &= run_cases(&reference, &subject, None, true)?.print(&Rows::load()?, false);
-    }
-    if options.generated {
-        good &= run_generated(&reference, &subject, options.seed, options.count)?.print();
-    }
-    Ok(good)
+    Ok(passed)
 }

@@ -1,235 +1,300 @@
-//! `process`: the server as a process, under kills, copies, races and odd command lines.
+//! The `process` program, which runs one end-to-end check against real server processes.
+//!
+//! The checks are in [`kontiki_tests::process`], and `docs/internals/testing/process.md` describes them. Some
+//! checks run this program again as a helper process, selected by a reserved first argument.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use clap::{Parser, ValueEnum};
 use kontiki_tests::harness::network::{self, Network};
 use kontiki_tests::harness::server::Binary;
+use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
-    Failure, bootstrap, cgroup, cluster, copies, flags, floods, foreign_peers, h2spec, hostile, kill9,
+    Verdict, bootstrap, cgroup, cluster, copies, flags, floods, foreign_peers, h2spec, hostile, kill9,
     kubernetes, leases, lists, memory, no_io_uring, peer_latency, ports, power, race, reclaim,
     resource_limits, snapshot, soak, stall, start, tls, watch,
 };
 
-/// What there is to check.
-const CHECKS: [&str; 27] = [
-    "strangers",
-    "starved",
-    "distance",
-    "founding",
-    "cluster",
-    "soak",
-    "reclaim",
-    "lists",
-    "cgroup",
-    "kill9",
-    "copies",
-    "power",
-    "stall",
-    "watch",
-    "leases",
-    "snapshot",
-    "start",
-    "health",
-    "race",
-    "flags",
-    "hostile",
-    "h2spec",
-    "floods",
-    "refused",
-    "ports",
-    "tls",
-    "kubernetes",
-];
+/// The exit code for an invalid command line or a missing server, which is also the one that clap uses.
+const EXIT_USAGE: u8 = 2;
 
-const USAGE: &str = "\
-usage: process CHECK [options], where CHECK is one of
-    founding cluster distance kill9 copies power stall watch leases snapshot reclaim lists cgroup start health race flags hostile h2spec
-    floods strangers starved refused ports tls kubernetes soak
-  --subject PATH   the server; default: $KONTIKI_BIN or the newest of target/{release,debug}/kontiki
-  --cores N        the server's cores for clients, that of the log included; default: its own choice
-  --driver NAME    the server's driver, io_uring or portable; default: its own choice, and both for health
-  --count N        kills (5), copies (3), images of disks (40), transactions (30000), MiB of a snapshot (20), keys to
-                   reclaim (200000), leases (10000), strangers (200), or MiB beside a crowd (20)
-  --images N       the same for power
-  --full           200 kills, 100 copies, 200 images, 1000000 transactions, 10000 watchers, 30 s of each flood, 1024 MiB,
-                   2000000 keys, lists of 300000 objects, 4 GiB of values, 100000 leases,
-                   1000 connections under TLS, 2000 strangers, 3072 MiB beside a crowd
-  --minutes N      how long faults go on happening to a cluster (0, each kind once; 30 with --full), or a soak (120)
-  --only TEXT,...  only faults whose name contains one of these
-  --rate N         requests a second of a soak (500)
-  --table FILE     a copy of its table (soak.md where the data is)
-  --seed N         chooses the moments (1)
-  --etcd           the subject is real etcd: leave out what we do differently on purpose";
+/// Runs one end-to-end check against real server processes.
+///
+/// Incorrect behaviour always fails the check. Timings are printed next to their targets, and fail the check
+/// only with --benchmark or --full.
+#[derive(Debug, Parser)]
+#[command(name = "process", args_override_self = true)]
+struct Args {
+    /// The check to run
+    check: Check,
 
-/// Counts without and with `--full`.
-const KILLS: [u64; 2] = [5, 200];
-const COPIES: [u64; 2] = [3, 100];
-const IMAGES: [u64; 2] = [40, 200];
-const TRANSACTIONS: [u64; 2] = [30_000, 1_000_000];
-const SNAPSHOT_MIB: [u64; 2] = [20, 1024];
-const KEYS: [u64; 2] = [200_000, 2_000_000];
-const LEASES: [u64; 2] = [10_000, 100_000];
-const STRANGERS: [u64; 2] = [200, 2000];
-const CROWDED_MIB: [u64; 2] = [20, 3072];
+    /// The server to test [default: $KONTIKI_BIN, or the newer of target/{release,debug}/kontiki]
+    #[arg(long, value_name = "PATH")]
+    subject: Option<PathBuf>,
 
-const MINUTES: [u64; 2] = [0, 30];
-
-/// The first argument of this program once it has entered namespaces of its own.
-const ENTERED: &str = "--entered";
-
-const DRIVERS: [&str; 2] = ["io_uring", "portable"];
-
-#[derive(Default)]
-struct Options {
-    check: String,
-    subject: Option<String>,
-    driver: Option<String>,
-    cores: Option<u64>,
-    count: Option<u64>,
-    seed: Option<u64>,
-    minutes: Option<u64>,
-    only: Option<String>,
-    entered: bool,
-    rate: Option<u64>,
-    table: Option<PathBuf>,
-    full: bool,
+    /// Declare that the subject is etcd, and skip the cases that apply only to Kontiki
+    #[arg(long)]
     etcd: bool,
+
+    /// The server's I/O backend [default: chosen by the server; health tests both]
+    #[arg(long, value_name = "NAME")]
+    driver: Option<Backend>,
+
+    /// The number of server threads that serve clients, including the replica thread
+    #[arg(long, value_name = "N")]
+    cores: Option<u64>,
+
+    /// Fail if a timing target is missed. Use a release build on an idle machine
+    #[arg(long)]
+    benchmark: bool,
+
+    /// Run the large version of the check. Implies --benchmark
+    #[arg(long)]
+    full: bool,
+
+    /// The size of the check
+    ///
+    /// The unit, the default, and the default with --full are:
+    ///   kill9            kills               5        200
+    ///   copies           copies              3        100
+    ///   power            disk images         40       200
+    ///   race             transactions        30000    1000000
+    ///   snapshot         MiB of values       20       1024
+    ///   reclaim          keys                200000   2000000
+    ///   leases           leases              10000    100000
+    ///   foreign-peers    corrupted replays   200      2000
+    ///   resource-limits  MiB of values       20       3072
+    #[arg(long, visible_alias = "images", value_name = "N", verbatim_doc_comment)]
+    count: Option<u64>,
+
+    /// The seed for random choices, such as the time of a kill
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u64,
+
+    /// The duration of cluster [default: each fault once, or 30 with --full] or soak [default: 120]
+    #[arg(long, value_name = "N")]
+    minutes: Option<u64>,
+
+    /// For cluster: inject only the faults whose name contains one of these texts
+    #[arg(long, value_name = "TEXT,...")]
+    only: Option<String>,
+
+    /// For soak: the number of requests per second
+    #[arg(long, value_name = "N", default_value_t = 500)]
+    rate: u64,
+
+    /// For soak: the file for a copy of the table [default: soak.md in the test data directory]
+    #[arg(long, value_name = "FILE")]
+    table: Option<PathBuf>,
+
+    /// Set by this program when it has executed itself again in new namespaces
+    #[arg(long, hide = true)]
+    entered: bool,
+}
+
+/// The available checks. The comment on each variant is its description in `--help`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Check {
+    /// New members form a cluster, and exit if they must not join one
+    Bootstrap,
+    /// A data set four times the memory limit is served correctly
+    Cgroup,
+    /// Three members stay linearizable through crashes, partitions and disk faults
+    Cluster,
+    /// A copy of the data directory taken under load is usable
+    Copies,
+    /// Invalid flags, signals and unusable data directories give the right exit
+    Flags,
+    /// Connection limits protect well-behaved clients (Kontiki only)
+    Floods,
+    /// Foreign, replayed and corrupted peer traffic has no effect
+    ForeignPeers,
+    /// The client port passes the HTTP/2 conformance suite
+    H2spec,
+    /// Measures the median time from a first start to a healthy server
+    Health,
+    /// Invalid requests and early disconnects change nothing
+    Hostile,
+    /// Acknowledged writes survive repeated SIGKILL
+    Kill9,
+    /// The command lines and probes of kubeadm and other Kubernetes tools work
+    Kubernetes,
+    /// Thousands of leases expire, and none expires early
+    Leases,
+    /// Concurrent full lists are consistent and use little memory
+    Lists,
+    /// The server falls back to epoll when io_uring is denied
+    NoIoUring,
+    /// Measures puts and failover with a 1 ms round trip between members
+    PeerLatency,
+    /// Unix sockets, the metrics port, separate HTTP ports and port 0 work
+    Ports,
+    /// Acknowledged writes survive simulated power failures
+    Power,
+    /// Concurrent create-if-absent transactions have exactly one winner
+    Race,
+    /// Disk space is reclaimed after deletes and a compaction
+    Reclaim,
+    /// A member copes with a blocked log, few descriptors and an OOM kill
+    ResourceLimits,
+    /// Snapshots move data to etcd and back
+    Snapshot,
+    /// Resource usage stays stable over hours of Kubernetes-like load
+    Soak,
+    /// Measures requests for cached keys while disk reads are stalled
+    Stall,
+    /// Measures the fastest of five first starts, and the bytes they write
+    Start,
+    /// TLS clients are verified, and certificates rotate without a restart
+    Tls,
+    /// Thousands of watchers receive every event once and in order
+    Watch,
+}
+
+/// An I/O backend of the server.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Backend {
+    #[value(name = "io_uring")]
+    IoUring,
+    #[value(alias = "portable")]
+    Epoll,
+}
+
+impl Args {
+    /// Returns `full` if `--full` was given, and `default` otherwise.
+    fn scale<T>(&self, default: T, full: T) -> T {
+        if self.full { full } else { default }
+    }
+
+    /// Returns the value of `--count`, or the check's own default.
+    fn count_or(&self, default: u64, full: u64) -> u64 {
+        self.count.unwrap_or(self.scale(default, full))
+    }
 }
 
 fn main() -> ExitCode {
-    let arguments = std::env::args().skip(1).collect::<Vec<_>>();
-    let launched = match arguments.split_first().map(|(first, rest)| (first.as_str(), rest)) {
-        Some((no_io_uring::LAUNCHER, rest)) => Some(no_io_uring::refuse_and_exec(rest)),
-        Some((memory::LAUNCHER, rest)) => Some(memory::enter_and_exec(rest)),
-        Some((lists::READERS, rest)) => match lists::read_apart(rest) {
-            None => return ExitCode::SUCCESS,
-            error => error,
-        },
-        _ => None,
-    };
-    if let Some(error) = launched {
-        eprintln!("{error}");
-        return ExitCode::from(2);
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    if let Some(code) = run_helper(&arguments) {
+        return code;
     }
-    let options = match parse(arguments.iter().cloned()) {
-        Ok(options) => options,
-        Err(error) => {
-            eprintln!("{error}\n{USAGE}");
-            return ExitCode::from(2);
-        }
-    };
-    let subject = match &options.subject {
-        Some(path) => Binary::at("subject", Path::new(path), "check the path"),
+    let args = Args::parse();
+    let name = value_name(args.check);
+    if args.check == Check::Floods && args.etcd {
+        eprintln!("process: floods tests Kontiki's own limits and cannot be used with --etcd");
+        return ExitCode::from(EXIT_USAGE);
+    }
+    let subject = match &args.subject {
+        Some(path) => Binary::at("subject", path, "check the value of --subject"),
         None => Binary::subject(),
     };
     let mut subject = match subject {
         Ok(subject) => subject,
         Err(error) => {
             eprintln!("process: {error}");
-            return ExitCode::from(2);
+            return ExitCode::from(EXIT_USAGE);
         }
     };
-    subject.flags.extend(options.cores.iter().map(|cores| format!("--kontiki-executors={cores}")));
-    subject.flags.extend(options.driver.iter().map(|driver| format!("--kontiki-driver={driver}")));
-    let count = |counts: [u64; 2]| options.count.unwrap_or(counts[usize::from(options.full)]);
-    let seed = options.seed.unwrap_or(1);
-    if options.check == "cluster" && !options.entered {
+    subject.flags.extend(args.cores.map(|cores| format!("--kontiki-executors={cores}")));
+    subject.flags.extend(args.driver.map(|driver| format!("--kontiki-driver={}", value_name(driver))));
+
+    if args.check == Check::Cluster && !args.entered {
         if let Err(error) = cluster::prepare() {
-            println!("cluster: {error}");
+            println!("{name}: cannot build the Porcupine checker: {error}");
             return ExitCode::FAILURE;
         }
-        let error = network::enter(&[&[ENTERED.to_owned()], &arguments[..]].concat());
-        println!("{}: all on one network, where nothing can be cut: {error}", options.check);
+        // On success this call replaces the process and does not return.
+        let error = network::enter(&[&["--entered".to_owned()], &arguments[..]].concat());
+        println!("{name}: cannot create network namespaces, so network faults are skipped: {error}");
     }
-    let start = Instant::now();
-    let verdict = match options.check.as_str() {
-        "cluster" => join(&options).and_then(|network| {
-            let minutes = options.minutes.unwrap_or(MINUTES[usize::from(options.full)]);
-            let time = Duration::from_secs(60 * minutes);
-            let size = cluster::Size {
-                time,
-                seed,
-                judges_time: options.full && !options.etcd,
-                judges_routine: !options.etcd,
-            };
-            cluster::run(&subject, network, options.only.as_deref(), size)
-        }),
-        "distance" => peer_latency::run(
-            &subject,
-            if options.full { peer_latency::Size::LONG } else { peer_latency::Size::SHORT },
-        ),
-        "founding" => bootstrap::run(&subject),
-        "strangers" => foreign_peers::run(&subject, count(STRANGERS), seed),
-        "starved" => resource_limits::run(&subject, count(CROWDED_MIB)),
-        "kill9" => kill9::run(&subject, count(KILLS), seed),
-        "copies" => copies::run(&subject, count(COPIES), seed),
-        "power" => power::run(&subject, count(IMAGES), seed),
-        "stall" => stall::run(&subject),
-        "watch" => watch::run(&subject, if options.full { watch::Size::LONG } else { watch::Size::SHORT }),
-        "snapshot" => snapshot::run(&subject, count(SNAPSHOT_MIB)),
-        "leases" => leases::run(&subject, count(LEASES)),
-        "start" => start::run(&subject),
-        "health" => start::health(&subject, if options.driver.is_some() { &[] } else { &DRIVERS }),
-        "hostile" => hostile::run(&subject),
-        "h2spec" => h2spec::run(&subject),
-        "floods" => floods::run(&subject, options.full),
-        "kubernetes" => kubernetes::run(&subject),
-        "ports" => ports::run(&subject),
-        "tls" => tls::run(&subject, options.full, options.etcd),
-        "refused" => no_io_uring::run(&subject),
-        "race" => race::run(&subject, count(TRANSACTIONS)),
-        "reclaim" => reclaim::run(&subject, count(KEYS)),
-        "lists" => lists::run(&subject, if options.full { lists::Size::LONG } else { lists::Size::SHORT }),
-        "soak" => {
-            let (minutes, rate) = (options.minutes.unwrap_or(120), options.rate.unwrap_or(500));
-            soak::run(&subject, &soak::Plan { minutes, rate, table: options.table })
+
+    let started = Instant::now();
+    let mut targets = Targets::default();
+    let result = run_check(&args, &subject, &mut targets).and_then(|summary| {
+        if args.benchmark || args.full {
+            targets.enforce().inspect_err(|_| println!("{name}: {summary}"))?;
         }
-        "cgroup" => {
-            cgroup::run(&subject, if options.full { cgroup::Size::LONG } else { cgroup::Size::SHORT })
-        }
-        _ => flags::run(&subject, options.etcd),
-    };
-    let seconds = start.elapsed().as_secs_f64();
-    match verdict {
-        Ok(numbers) => {
-            println!("{}: passed in {seconds:.1} s: {numbers}", options.check);
+        Ok(summary)
+    });
+    let seconds = started.elapsed().as_secs_f64();
+    match result {
+        Ok(summary) => {
+            println!("{name}: passed in {seconds:.1} s: {summary}");
             ExitCode::SUCCESS
         }
         Err(failure) => {
-            println!("{}: FAILED after {seconds:.1} s: {failure}", options.check);
+            println!("{name}: FAILED after {seconds:.1} s: {failure}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// What joins the members of a cluster.
-fn join(options: &Options) -> Result<Network, Failure> {
-    if options.entered { Ok(Network::bridge()?) } else { Ok(Network::Loopback) }
+/// Acts as a helper process if the first argument selects one. Returns `None` for an ordinary command line.
+fn run_helper(arguments: &[String]) -> Option<ExitCode> {
+    let (first, rest) = arguments.split_first()?;
+    let error = match first.as_str() {
+        no_io_uring::LAUNCHER => Some(no_io_uring::refuse_and_exec(rest)),
+        memory::LAUNCHER => Some(memory::enter_and_exec(rest)),
+        lists::READERS => lists::read_apart(rest),
+        _ => return None,
+    };
+    let Some(error) = error else { return Some(ExitCode::SUCCESS) };
+    eprintln!("{first}: {error}");
+    Some(ExitCode::from(EXIT_USAGE))
 }
 
-fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
-    let mut options = Options::default();
-    while let Some(arg) = args.next() {
-        let mut value = || args.next().ok_or_else(|| format!("{arg} needs a value"));
-        let number = |text: String| text.parse().map_err(|_| format!("{text} is not a number"));
-        match arg.as_str() {
-            check if CHECKS.contains(&check) => options.check = arg,
-            "--cores" => options.cores = Some(number(value()?)?),
-            "--driver" => options.driver = Some(value()?),
-            "--subject" => options.subject = Some(value()?),
-            "--count" | "--images" => options.count = Some(number(value()?)?),
-            "--seed" => options.seed = Some(number(value()?)?),
-            "--minutes" => options.minutes = Some(number(value()?)?),
-            "--only" => options.only = Some(value()?),
-            ENTERED => options.entered = true,
-            "--rate" => options.rate = Some(number(value()?)?),
-            "--table" => options.table = Some(value()?.into()),
-            "--full" => options.full = true,
-            "--etcd" => options.etcd = true,
-            _ => return Err(format!("unknown argument {arg}")),
+fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> Verdict {
+    match args.check {
+        Check::Bootstrap => bootstrap::run(subject),
+        Check::Cgroup => cgroup::run(subject, args.scale(cgroup::Size::SHORT, cgroup::Size::LONG)),
+        Check::Cluster => {
+            let network = if args.entered { Network::bridge()? } else { Network::Loopback };
+            let options = cluster::Size {
+                time: Duration::from_secs(60 * args.minutes.unwrap_or(args.scale(0, 30))),
+                seed: args.seed,
+                judges_time: !args.etcd,
+                judges_routine: !args.etcd,
+            };
+            cluster::run(subject, network, args.only.as_deref(), options, targets)
         }
+        Check::Copies => copies::run(subject, args.count_or(3, 100), args.seed),
+        Check::Flags => flags::run(subject, args.etcd, targets),
+        Check::Floods => floods::run(subject, args.full, targets),
+        Check::ForeignPeers => foreign_peers::run(subject, args.count_or(200, 2000), args.seed),
+        Check::H2spec => h2spec::run(subject),
+        Check::Health => {
+            let drivers: &[&str] = if args.driver.is_some() { &[] } else { &["io_uring", "epoll"] };
+            start::health(subject, drivers, targets)
+        }
+        Check::Hostile => hostile::run(subject),
+        Check::Kill9 => kill9::run(subject, args.count_or(5, 200), args.seed),
+        Check::Kubernetes => kubernetes::run(subject, targets),
+        Check::Leases => leases::run(subject, args.count_or(10_000, 100_000), targets),
+        Check::Lists => lists::run(subject, args.scale(lists::Size::SHORT, lists::Size::LONG), targets),
+        Check::NoIoUring => no_io_uring::run(subject),
+        Check::PeerLatency => {
+            let size = args.scale(peer_latency::Size::SHORT, peer_latency::Size::LONG);
+            peer_latency::run(subject, size, targets)
+        }
+        Check::Ports => ports::run(subject),
+        Check::Power => power::run(subject, args.count_or(40, 200), args.seed),
+        Check::Race => race::run(subject, args.count_or(30_000, 1_000_000)),
+        Check::Reclaim => reclaim::run(subject, args.count_or(200_000, 2_000_000), targets),
+        Check::ResourceLimits => resource_limits::run(subject, args.count_or(20, 3072)),
+        Check::Snapshot => snapshot::run(subject, args.count_or(20, 1024), targets),
+        Check::Soak => {
+            let minutes = args.minutes.unwrap_or(120);
+            soak::run(subject, &soak::Plan { minutes, rate: args.rate, table: args.table.clone() }, targets)
+        }
+        Check::Stall => stall::run(subject, targets),
+        Check::Start => start::run(subject, targets),
+        Check::Tls => tls::run(subject, args.full, args.etcd, targets),
+        Check::Watch => watch::run(subject, args.scale(watch::Size::SHORT, watch::Size::LONG), targets),
     }
-    if options.check.is_empty() { Err("which check?".to_owned()) } else { Ok(options) }
+}
+
+/// Returns the command-line spelling of `value`.
+fn value_name(value: impl ValueEnum) -> String {
+    value.to_possible_value().expect("no variant is skipped").get_name().to_owned()
 }

@@ -1,46 +1,48 @@
-//! Requests in few words; options by struct update: `RangeRequest { limit: 2, ..range("a", "z") }`.
+//! Short constructors for KV requests.
+//!
+//! Set further options with struct update syntax: `RangeRequest { limit: 2, ..range("a", "z") }`.
 
 use crate::harness::proto::etcdserverpb as pb;
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
 
-/// Range of one key.
+/// Returns a range request for a single key.
 pub fn get(key: impl Into<Vec<u8>>) -> pb::RangeRequest {
     pb::RangeRequest { key: key.into().into(), ..Default::default() }
 }
 
-/// Range of `[key, end)`.
+/// Returns a range request for the keys in `[key, end)`.
 pub fn range(key: impl Into<Vec<u8>>, end: impl Into<Vec<u8>>) -> pb::RangeRequest {
     pb::RangeRequest { key: key.into().into(), range_end: end.into().into(), ..Default::default() }
 }
 
-/// Put of a pair.
+/// Returns a put request without options.
 pub fn put(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> pb::PutRequest {
     pb::PutRequest { key: key.into().into(), value: value.into().into(), ..Default::default() }
 }
 
-/// DeleteRange of one key.
+/// Returns a request to delete a single key.
 pub fn del(key: impl Into<Vec<u8>>) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: key.into().into(), ..Default::default() }
 }
 
-/// DeleteRange of `[key, end)`.
+/// Returns a request to delete the keys in `[key, end)`.
 pub fn del_range(key: impl Into<Vec<u8>>, end: impl Into<Vec<u8>>) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: key.into().into(), range_end: end.into().into(), ..Default::default() }
 }
 
-/// Compact at `revision`.
+/// Returns a request to compact at `revision`, without waiting for the physical compaction.
 pub fn compact(revision: i64) -> pb::CompactionRequest {
     pb::CompactionRequest { revision, physical: false }
 }
 
-/// HashKV at `revision`.
+/// Returns a request for the hash of the store at `revision`.
 pub fn hash_kv(revision: i64) -> pb::HashKvRequest {
     pb::HashKvRequest { revision }
 }
 
-/// A transaction.
+/// Returns a transaction with the given comparisons and branches.
 pub fn txn<const C: usize, const S: usize, const F: usize>(
     compare: [pb::Compare; C],
     success: [pb::RequestOp; S],
@@ -49,12 +51,13 @@ pub fn txn<const C: usize, const S: usize, const F: usize>(
     pb::TxnRequest { compare: compare.into(), success: success.into(), failure: failure.into() }
 }
 
-/// An operation of a transaction.
+/// Wraps a range, put, delete or transaction request as an operation of a transaction.
 pub fn op(request: impl Into<pb::RequestOp>) -> pb::RequestOp {
     request.into()
 }
 
-/// `target(key) result union`.
+/// Returns a comparison that checks the `target` field of `key` against the value in `union`, using the
+/// operator `result`.
 pub fn compare(
     key: impl Into<Vec<u8>>,
     target: CompareTarget,

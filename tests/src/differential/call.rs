@@ -1,4 +1,7 @@
-//! A call as data: what is sent, what came back, and both in a form that two servers can be compared in.
+//! Represents calls and their outcomes as values that can be compared between two servers.
+//!
+//! Each server chooses its own member IDs, terms, addresses and tokens. A [`Normalizer`] replaces them with
+//! server-independent placeholders in responses, and fills in the real values in requests.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,40 +16,40 @@ use crate::harness::wire::{Answer, End, Request, Status, messages};
 
 use super::ties::settle_ties;
 
-/// In a request, stands for the id of the member that gets it.
+/// A placeholder in a request for the ID of the member that receives the request.
 pub const OWN_ID: u64 = u64::MAX;
 
-/// In a request, stands for the id of the member that was added last.
+/// A placeholder in a request for the ID of the most recently added member.
 pub const ADDED_ID: u64 = u64::MAX - 1;
 
 macro_rules! calls {
     ($($name:ident: $request:ty => $response:ty = $path:literal,)*) => {
-        /// A unary call with its request.
+        /// An RPC together with its request message.
         #[derive(Clone, Debug, PartialEq)]
-        #[expect(missing_docs, reason = "the names are the protocol's")]
+        #[expect(missing_docs, reason = "the names come from the etcd API")]
         pub enum Call {
             $($name($request),)*
         }
 
-        /// The response to a call of the same name.
+        /// The response message of the [`Call`] variant with the same name.
         #[derive(Clone, Debug, PartialEq)]
-        #[expect(missing_docs, reason = "the names are the protocol's")]
+        #[expect(missing_docs, reason = "the names come from the etcd API")]
         pub enum Reply {
             $($name($response),)*
         }
 
         impl Call {
-            /// Its method path.
+            /// Returns the gRPC method path.
             pub fn path(&self) -> &'static str {
                 match self { $(Call::$name(_) => $path,)* }
             }
 
-            /// Its name.
+            /// Returns the name of the variant, for reports.
             pub fn name(&self) -> &'static str {
                 match self { $(Call::$name(_) => stringify!($name),)* }
             }
 
-            /// The encoded request.
+            /// Returns the request message in protobuf encoding.
             pub fn encode(&self) -> Vec<u8> {
                 match self { $(Call::$name(request) => request.encode_to_vec(),)* }
             }
@@ -57,8 +60,9 @@ macro_rules! calls {
         }
 
         impl Reply {
-            /// The response of the method at `path`, if that is one of these.
-            fn of_path(path: &str, bytes: &[u8]) -> Option<Reply> {
+            /// Decodes a response of the method at `path`. Returns `None` if the method is unknown or the
+            /// bytes are malformed.
+            fn decode_for_path(path: &str, bytes: &[u8]) -> Option<Reply> {
                 match path {
                     $($path => <$response>::decode(bytes).ok().map(Reply::$name),)*
                     _ => None,
@@ -127,7 +131,8 @@ calls! {
 }
 
 impl Call {
-    /// The request as it goes to the member of these names: with its own ids and addresses.
+    /// Builds the HTTP/2 request for one server, replacing placeholders with that server's IDs and addresses
+    /// and adding the current user's token.
     pub fn request(&self, names: &Names) -> Request {
         let id = |id: u64| match id {
             OWN_ID => names.own,
@@ -155,25 +160,29 @@ impl Call {
     }
 }
 
-/// What a call gave, comparable between servers.
+/// The result of a call, in a form that can be compared between servers.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// A response. `canonical` is false when its bytes hold unknown fields or an unusual order.
+    /// The call succeeded.
     Reply {
-        /// The message, with what may differ between servers made equal.
+        /// The response message, after normalization.
         reply: Box<Reply>,
-        /// Whether encoding it again gives the bytes that came.
+        /// Whether re-encoding the message reproduces the received bytes. It is false if they contain unknown
+        /// fields or fields in an unusual order.
         canonical: bool,
     },
-    /// A gRPC error.
+    /// The call failed with a gRPC status.
     Error(Status),
-    /// Anything else: no status, unusual frames, a reset stream, a response that does not decode, a lost
-    /// connection.
+    /// The call failed below the gRPC level: a missing status, an unusual frame sequence, a reset stream, an
+    /// undecodable response or a lost connection.
     Broken(String),
 }
 
 impl Outcome {
-    /// Reads the answer to `call`.
+    /// Decodes and normalizes the response to a unary `call`.
+    ///
+    /// If the response contains an auth token, the token is stored in `normalizer` and only its format is
+    /// compared.
     pub fn read(call: &Call, answer: &Answer, names: &mut Names) -> Outcome {
         match Outcome::parse(call, answer) {
             Ok((mut reply, canonical)) => {
@@ -199,21 +208,24 @@ impl Outcome {
         let status = answer.status().ok_or_else(|| broken(format!("no grpc-status: {:?}", answer.blocks)))?;
         let shape = if status.code == 0 { "HEADERS DATA HEADERS+END" } else { "HEADERS+END" };
         if answer.shape != shape {
-            return Err(broken(format!("frames are {}, not {shape}, for {status:?}", answer.shape)));
+            return Err(broken(format!(
+                "expected the frames {shape}, got {}, with {status:?}",
+                answer.shape
+            )));
         }
         if status.code != 0 {
             return Err(Outcome::Error(status));
         }
         let messages = answer.messages().map_err(|error| broken(error.to_string()))?;
         let [message] = messages.as_slice() else {
-            return Err(broken(format!("{} messages", messages.len())));
+            return Err(broken(format!("expected one message, got {}", messages.len())));
         };
         let reply = call.decode(&message.bytes).map_err(|error| broken(error.to_string()))?;
         let canonical = reply.encode() == message.bytes;
         Ok((reply, canonical))
     }
 
-    /// Reads one message of an answer to `call` that has many.
+    /// Decodes and normalizes one message of a streaming response to `call`.
     pub fn of_message(call: &Call, bytes: &[u8], names: &mut Names) -> Outcome {
         match call.decode(bytes) {
             Ok(mut reply) => {
@@ -225,7 +237,20 @@ impl Outcome {
         }
     }
 
-    /// The revision in the header, if there is one.
+    /// Returns the response message if the call succeeded.
+    pub fn reply(&self) -> Option<&Reply> {
+        match self {
+            Outcome::Reply { reply, .. } => Some(reply),
+            Outcome::Error(_) | Outcome::Broken(_) => None,
+        }
+    }
+
+    /// Returns whether the call failed with the gRPC status `code` and `message`.
+    pub fn is_error(&self, code: i32, message: &str) -> bool {
+        matches!(self, Outcome::Error(status) if status.code == code && status.message == message)
+    }
+
+    /// Returns the revision in the response header, if the call succeeded and the response has a header.
     pub fn revision(&self) -> Option<i64> {
         let Outcome::Reply { reply, .. } = self else { return None };
         let header = match &**reply {
@@ -279,35 +304,36 @@ impl Outcome {
     }
 }
 
-/// What came back for a request that need not be a well-formed call: frame shape, header blocks, messages.
+/// The result of a possibly malformed request, including its HTTP/2 framing and headers.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RawOutcome {
-    /// The frames in order.
+    /// The sequence of frame types, such as `HEADERS DATA HEADERS+END`.
     pub shape: String,
-    /// How the stream ended.
+    /// The way in which the stream ended.
     pub end: End,
-    /// The header blocks; fields sorted, for their order is free (RFC 9110 §5.3) and pseudo-fields stay in front.
+    /// The header blocks. The fields of each are sorted, because their order is not significant (RFC 9110
+    /// §5.3). Sorting keeps pseudo-headers first.
     pub blocks: Vec<Vec<(String, String)>>,
-    /// The body.
+    /// The response body.
     pub body: RawBody,
 }
 
 /// The body of a [`RawOutcome`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum RawBody {
-    /// gRPC messages: compressed flag and response.
+    /// A sequence of gRPC messages, each with its compressed flag.
     Replies(Vec<(bool, Reply)>),
-    /// Anything else.
+    /// A body that cannot be decoded as responses of the requested method.
     Bytes(Bytes),
 }
 
 impl RawOutcome {
-    /// Reads the answer to a request for `path`.
+    /// Decodes and normalizes the response to a request for `path`.
     pub fn read(path: &str, answer: Answer, names: &mut Names) -> RawOutcome {
         let Answer { mut blocks, shape, end, .. } = answer;
         let replies = messages(&answer.body).ok().and_then(|messages| {
             let reply = |message: crate::harness::wire::Message| {
-                let mut reply = Reply::of_path(path, &message.bytes)?;
+                let mut reply = Reply::decode_for_path(path, &message.bytes)?;
                 names.apply(&mut reply);
                 Some((message.compressed, reply))
             };
@@ -319,8 +345,10 @@ impl RawOutcome {
     }
 }
 
-/// Gives the values that each server chooses for itself (ids, terms, addresses) names by order of appearance, so
-/// that two servers are alike if they use their own values alike.
+/// Replaces the values that a server chooses for itself with server-independent placeholders.
+///
+/// IDs and terms are numbered in order of first appearance, and addresses become names such as `PEER`. Two
+/// servers therefore compare equal if they use their own values in the same places.
 #[derive(Clone, Debug, Default)]
 pub struct Names {
     ids: BTreeMap<u64, u64>,
@@ -328,30 +356,33 @@ pub struct Names {
     addresses: Vec<(String, &'static str)>,
     own: u64,
     added: u64,
-    /// Tokens by user.
+    /// The most recent auth token of each user.
     tokens: BTreeMap<String, String>,
-    /// The user whose token calls show.
+    /// The user whose token is sent with each call, or `None` to send no token.
     pub speaker: Option<String>,
+    /// Whether the remaining TTL of a lease is compared exactly. If not, all values between one second and the
+    /// granted TTL are equivalent, because the exact value depends on how quickly the calls were made.
+    pub exact_ttls: bool,
 }
 
 impl Names {
-    /// For a server at these addresses.
+    /// Creates a normalizer for a server with these client and peer addresses.
     pub fn new(client: SocketAddr, peer: SocketAddr) -> Names {
         let addresses = vec![(client.to_string(), "CLIENT"), (peer.to_string(), "PEER")];
         Names { addresses, ..Names::default() }
     }
 
-    /// A second server has joined.
+    /// Registers the addresses of a second member that has joined the server's cluster.
     pub fn add_server(&mut self, client: SocketAddr, peer: SocketAddr) {
         self.addresses.extend([(client.to_string(), "SECOND-CLIENT"), (peer.to_string(), "SECOND-PEER")]);
     }
 
-    /// `text` with the server's addresses in place of their names.
+    /// Replaces the address placeholders in `text` with the server's real addresses.
     fn address(&self, text: &str) -> String {
         self.addresses.iter().fold(text.to_owned(), |text, (address, name)| text.replace(name, address))
     }
 
-    /// `text` with the server's addresses and ids named.
+    /// Replaces the server's addresses and IDs in `text` with their placeholders.
     pub fn text(&self, text: &str) -> String {
         let named =
             self.addresses.iter().fold(text.to_owned(), |text, (address, name)| text.replace(address, name));
@@ -368,7 +399,7 @@ impl Names {
             Reply::Watch(r) => self.header(&mut r.header),
             Reply::LeaseGrant(r) => {
                 self.header(&mut r.header);
-                // One that the server chose; those of the cases are smaller.
+                // The server chose this ID. The IDs that the cases choose are all smaller.
                 if r.id > 1 << 40 {
                     r.id = 1 << 40;
                 }
@@ -377,14 +408,17 @@ impl Names {
             Reply::LeaseKeepAlive(r) => self.header(&mut r.header),
             Reply::LeaseTimeToLive(r) => {
                 self.header(&mut r.header);
-                // etcd keeps them in a map.
+                // etcd returns the keys in map iteration order.
                 r.keys.sort();
+                if !self.exact_ttls && (1..=r.granted_ttl).contains(&r.ttl) {
+                    r.ttl = r.granted_ttl;
+                }
             }
             Reply::LeaseLeases(r) => self.header(&mut r.header),
             Reply::Alarm(r) => {
                 self.header(&mut r.header);
                 r.alarms.iter_mut().for_each(|alarm| self.id(&mut alarm.member_id));
-                // etcd keeps them in a map.
+                // etcd returns the alarms in map iteration order.
                 r.alarms.sort_by_key(|alarm| (alarm.member_id, alarm.alarm));
             }
             Reply::Status(r) => self.status(r),
@@ -440,11 +474,11 @@ impl Names {
         }
         self.id(&mut header.cluster_id);
         self.id(&mut header.member_id);
-        name(&mut self.terms, &mut header.raft_term);
+        renumber(&mut self.terms, &mut header.raft_term);
     }
 
     fn id(&mut self, id: &mut u64) {
-        name(&mut self.ids, id);
+        renumber(&mut self.ids, id);
     }
 
     fn txn(&mut self, response: &mut pb::TxnResponse) {
@@ -461,11 +495,12 @@ impl Names {
         }
     }
 
-    /// Sizes and log positions are each server's own; only whether they are there is compared.
+    /// Normalizes a status response. Database sizes and Raft indexes differ between servers, so the
+    /// comparison only checks whether they are zero.
     fn status(&mut self, response: &mut pb::StatusResponse) {
         self.header(&mut response.header);
         self.id(&mut response.leader);
-        name(&mut self.terms, &mut response.raft_term);
+        renumber(&mut self.terms, &mut response.raft_term);
         for size in [&mut response.db_size, &mut response.db_size_in_use] {
             *size = (*size).min(1);
         }
@@ -476,7 +511,8 @@ impl Names {
         response.errors.sort();
     }
 
-    /// In the order of their ids, which each server chooses for itself; what is out of order stays so.
+    /// Normalizes a member list. Servers sort it by their own IDs, so it is re-sorted by placeholder. A list
+    /// that was not sorted is left in its order, so that the mistake can show up as a difference.
     fn members(&mut self, members: &mut [pb::Member]) {
         let in_order = members.is_sorted_by_key(|member| member.id);
         members.iter_mut().for_each(|member| self.member(member));
@@ -493,11 +529,12 @@ impl Names {
     }
 }
 
-/// 0 stays 0: whether a value is there is compared.
-fn name(names: &mut BTreeMap<u64, u64>, value: &mut u64) {
+/// Replaces `value` with its number in order of first appearance. Zero stays zero, so that an unset field
+/// differs from a set one.
+fn renumber(numbers: &mut BTreeMap<u64, u64>, value: &mut u64) {
     if *value != 0 {
-        let next = names.len() as u64 + 1;
-        *value = *names.entry(*value).or_insert(next);
+        let next = numbers.len() as u64 + 1;
+        *value = *numbers.entry(*value).or_insert(next);
     }
 }
 
@@ -506,7 +543,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_that_use_their_own_ids_alike_are_alike() {
+    fn ids_are_compared_by_order_of_appearance() {
         let replies = |ids: [u64; 3]| {
             let mut names = Names::default();
             ids.map(|member_id| {

@@ -1,5 +1,8 @@
-//! Calls from a seed: a small key space, so that they meet, and the store's revisions as the reference tells them,
-//! so that old, compacted and future revisions are all asked for.
+//! Generates a reproducible sequence of KV calls from a seed.
+//!
+//! The key space is small, so that calls often touch the same keys. The generator tracks the current and
+//! compacted revisions from the reference's responses, so that it can request old, compacted and future
+//! revisions.
 
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::random::Random;
@@ -10,9 +13,9 @@ use pb::{CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeReques
 use super::build::{compact, del, del_range, get, hash_kv, op, put, range};
 use super::call::{Call, Outcome};
 
-/// What a generated call is for.
+/// The category of a generated call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "`Kind::name` describes each variant")]
 pub enum Kind {
     Put,
     PutOption,
@@ -30,7 +33,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// What reports call it.
+    /// Returns the name used in reports.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Put => "put",
@@ -50,7 +53,7 @@ impl Kind {
     }
 }
 
-/// Each kind with its share of all calls in percent; none above 20.
+/// The percentage of calls in each category. No category may exceed 20 percent.
 const SHARES: [(Kind, u64); 13] = [
     (Kind::Put, 15),
     (Kind::PutOption, 8),
@@ -67,7 +70,7 @@ const SHARES: [(Kind, u64); 13] = [
     (Kind::Invalid, 5),
 ];
 
-/// Neighbours, prefixes of each other, and bytes at both ends.
+/// The key space. It includes adjacent keys, keys that are prefixes of others, and extreme byte values.
 const KEYS: [&[u8]; 22] = [
     b"\0",
     b"a",
@@ -93,27 +96,26 @@ const KEYS: [&[u8]; 22] = [
     b"\xff\xff",
 ];
 
-/// The generator.
+/// A seeded generator of KV calls.
 #[derive(Debug)]
 pub struct Generator {
     random: Random,
-    /// The newest revision that the reference has told.
+    /// The highest revision that the reference has reported.
     revision: i64,
-    /// The newest compaction that it accepted.
+    /// The highest compaction revision that the reference has accepted.
     compacted: i64,
-    /// Whether the transaction that is made may keep values or leases. If so it deletes no key to the end of all
-    /// keys: that overlap goes unseen, and a put with ignore_value after it finds no key and crashes etcd 3.6.16,
-    /// again at every start.
+    /// Selects one of two operation mixes for the transaction being generated. It is drawn once per top-level
+    /// transaction and also applies to the nested ones.
     keeping: bool,
 }
 
 impl Generator {
-    /// One that gives the same calls for the same seed and answers.
+    /// Creates a generator. The same seed and the same observed outcomes produce the same calls.
     pub fn new(seed: u64) -> Generator {
         Generator { random: Random::new(seed), revision: 1, compacted: 0, keeping: true }
     }
 
-    /// The next call.
+    /// Returns the next call and its category.
     pub fn call(&mut self) -> (Kind, Call) {
         let index = self.random.weighted(SHARES.iter().map(|&(_, share)| share));
         let kind = SHARES[index].0;
@@ -135,7 +137,7 @@ impl Generator {
         (kind, call)
     }
 
-    /// Learns from the reference's answer.
+    /// Updates the tracked revisions from the reference's `outcome` for `call`.
     pub fn observe(&mut self, call: &Call, outcome: &Outcome) {
         if let Some(revision) = outcome.revision() {
             self.revision = self.revision.max(revision);
@@ -209,7 +211,7 @@ impl Generator {
         request
     }
 
-    /// A revision for a filter: mostly near the present.
+    /// Returns a revision for a filter or comparison, usually a recent one.
     fn bound(&mut self) -> i64 {
         match self.random.below(10) {
             0 => -1,
@@ -219,7 +221,8 @@ impl Generator {
         }
     }
 
-    /// A revision to read at: mostly readable, sometimes compacted, future or not positive.
+    /// Returns a revision to read at. It is usually readable, but sometimes compacted, in the future, or not
+    /// positive.
     fn old_revision(&mut self) -> i64 {
         match self.random.below(20) {
             0 => -1,
@@ -232,7 +235,8 @@ impl Generator {
         }
     }
 
-    /// A revision to hash at: not that of a compaction, which has a hash of its own once it is done, whenever that is.
+    /// Returns a revision for `HashKV`. The compaction revision is avoided, because the result there depends
+    /// on whether the background compaction has finished.
     fn hash_revision(&mut self) -> i64 {
         match self.random.below(4) {
             0 => 0,
@@ -243,7 +247,7 @@ impl Generator {
 
     fn delete_range(&mut self) -> DeleteRangeRequest {
         let key = self.key();
-        // All keys at once would leave the store empty too often.
+        // Make most open-ended deletes narrower, because they would empty the store too often.
         let range_end = match self.end(&key) {
             end if end == b"\0" && self.random.percent(80) => prefix_end(&key),
             end => end,
@@ -288,7 +292,7 @@ impl Generator {
     fn compare(&mut self) -> Compare {
         let key = self.key();
         let target = self.random.below(5) as i32;
-        // A union of another target now and then, and none at all.
+        // Occasionally use a value that does not match the target, or no value.
         let union = if self.random.percent(5) { self.random.below(6) as i32 } else { target };
         let number = if self.random.percent(50) { self.random.between(0, 4) } else { self.bound() };
         let target_union = match union {
@@ -312,7 +316,7 @@ impl Generator {
             1 => self.compacted,
             2 => self.random.between(-1, self.compacted),
             3 => self.revision,
-            // Most leave a tail to read at.
+            // Most compactions leave some revisions readable.
             _ => self.random.between(self.compacted, self.revision - (self.revision - self.compacted) / 3),
         };
         CompactionRequest { physical, ..compact(revision) }
@@ -357,13 +361,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_bounded_and_whole() {
+    fn shares_add_up_to_100_and_none_exceeds_20() {
         assert_eq!(SHARES.iter().map(|&(_, share)| share).sum::<u64>(), 100);
         assert!(SHARES.iter().all(|&(_, share)| (1..=20).contains(&share)));
     }
 
     #[test]
-    fn seeds_repeat() {
+    fn same_seed_generates_the_same_calls() {
         let calls = |seed| {
             let mut generator = Generator::new(seed);
             (0..100).map(|_| generator.call()).collect::<Vec<_>>()
@@ -373,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_end_where_they_should() {
+    fn prefix_end_increments_the_last_byte_below_0xff() {
         let check = |key: &[u8], end: &[u8]| assert_eq!(prefix_end(key), end);
         check(b"a", b"b");
         check(b"a\xff", b"b");

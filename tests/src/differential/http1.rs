@@ -1,22 +1,27 @@
-//! One HTTP/1.1 request on a connection of its own, and the answer with everything in it that a client can see.
+//! A minimal HTTP/1.1 client that sends each request on a new connection.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use crate::harness::wire::ANSWER_MAX;
 
-/// An answer.
+/// An HTTP/1.1 response, without the parts that may differ between correct servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpAnswer {
-    /// `HTTP/1.1 200 OK`.
+    /// The status line, such as `HTTP/1.1 200 OK`.
     pub status: String,
-    /// Header fields, names in lower case, sorted, without `date` and `content-length`.
+    /// The header fields, sorted and with lowercase names. `date`, `content-length` and `transfer-encoding`
+    /// are omitted.
     pub headers: Vec<(String, String)>,
-    /// The body, chunks put together.
+    /// The body, with any chunked encoding removed.
     pub body: String,
 }
 
-/// Sends `method path` with `headers` and an empty body.
+/// Sends a request with an empty body and returns the response.
+///
+/// # Errors
+///
+/// Fails on an I/O error or timeout, or if the response is not valid HTTP/1.1.
 pub fn http1(
     address: SocketAddr,
     method: &str,
@@ -26,7 +31,11 @@ pub fn http1(
     http1_with(address, method, path, headers, "")
 }
 
-/// Sends `method path` with `headers` and a body.
+/// Sends a request with `body` and returns the response.
+///
+/// # Errors
+///
+/// Fails on an I/O error or timeout, or if the response is not valid HTTP/1.1.
 pub fn http1_with(
     address: SocketAddr,
     method: &str,
@@ -51,7 +60,7 @@ pub fn http1_with(
     stream.read_to_end(&mut bytes)?;
     parse(&bytes).ok_or_else(|| {
         let text = String::from_utf8_lossy(&bytes);
-        io::Error::new(io::ErrorKind::InvalidData, format!("not an HTTP/1.1 answer: {text:?}"))
+        io::Error::new(io::ErrorKind::InvalidData, format!("malformed HTTP/1.1 response: {text:?}"))
     })
 }
 
@@ -92,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_parsed() {
+    fn parse_normalizes_headers_and_decodes_chunks() {
         let answer = parse(b"HTTP/1.1 200 OK\r\nB: 2\r\nDate: now\r\nA: 1\r\n\r\nbody").unwrap();
         assert_eq!(answer.status, "HTTP/1.1 200 OK");
         assert_eq!(answer.headers, [("a".into(), "1".into()), ("b".into(), "2".into())]);

@@ -1,46 +1,29 @@
-//! The same calls in the same order to real etcd and to the server under test, comparing everything a client can
-//! see: responses field by field, codes, texts, the shape of frames.
+//! Differential testing against real etcd.
 //!
-//! Two kinds of calls: hand-written cases, each naming the rows of `tests/differential/rows.toml` that it stands
-//! for, and generated ones from a seed. Run against etcd on both sides it must find nothing, which is its own test.
+//! The test sends the same calls in the same order to two servers: the *reference* (etcd) and the *subject*
+//! (the server under test). It compares everything that a client can observe: every response field, status
+//! codes and messages, and the sequence of HTTP/2 frames. Run with etcd on both sides, it must report no
+//! difference, which validates the test itself.
+//!
+//! Calls come from two sources. [`run_cases`] runs the hand-written cases, each of which covers some *rows* of
+//! the checklist in `tests/differential/rows.toml`. [`run_generated`] sends random KV calls from a seed and
+//! shrinks a failing sequence to a short reproduction. Both use a [`Pair`], which owns the two servers and
+//! records their differences.
 
-/// Requests in few words.
 pub mod build;
-
-/// A call and its outcome as comparable data.
 pub mod call;
-
-/// Forgiveness for what etcd itself leaves open.
-mod ties;
-
-/// Calls in few words.
-mod terse;
-
-/// HTTP/1.1 requests.
-mod http1;
-
-/// Two servers side by side.
-mod pair;
-
-/// Watch streams of both.
-mod watching;
-
-/// The hand-written cases.
 mod cases;
-
-/// The facts that cases stand for.
-mod rows;
-
-/// Calls from a seed.
 mod generate;
-
-/// The smallest calls that still show a difference.
-mod shrink;
-
-/// What a run found.
+mod http1;
+mod pair;
 mod report;
+mod rows;
+mod shrink;
+mod terse;
+mod ties;
+mod watch_pair;
 
-pub use cases::run_cases;
+pub use cases::{Suite, run_cases};
 pub use generate::{Generator, Kind};
 pub use http1::{HttpAnswer, http1};
 pub use pair::{Finding, Pair};

@@ -1,4 +1,7 @@
-//! Two servers side by side: every call goes to both, the reference first, and what differs is written down.
+//! Runs the reference and the subject side by side.
+//!
+//! A [`Pair`] sends each call to the reference and then to the subject. It does not panic when they differ,
+//! but records a [`Finding`], so that one run reports every difference.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,38 +16,38 @@ use super::call::{Call, Names, Outcome, RawOutcome};
 use super::http1::{HttpAnswer, http1, http1_with};
 use super::terse::terse;
 
-/// Something that differs, or that a fact says and the reference does not do.
+/// A difference between the two servers, or an expectation of a case that the reference does not meet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// The rows of the case that was running, empty for generated calls.
+    /// The row IDs of the case that was running. Empty for generated calls.
     pub rows: Vec<String>,
-    /// Which call of the case, from 1.
+    /// The number of the step within the case, starting at 1.
     pub step: usize,
-    /// What was sent.
+    /// A description of the request.
     pub call: String,
-    /// What differs, line by line.
+    /// A description of the difference, possibly on several lines.
     pub difference: String,
 }
 
 impl Finding {
-    /// Both findings as one.
+    /// Appends the difference of `other` to this finding.
     pub fn and(self, other: Finding) -> Finding {
         Finding { difference: format!("{}\n{}", self.difference, other.difference), ..self }
     }
 }
 
-/// One of the two.
+/// One server of a pair, with its connection.
 #[derive(Debug)]
 struct Side {
     binary: Binary,
     server: Server,
-    /// A learner that joined it.
+    /// A second member that has joined this server's cluster.
     second: Option<Server>,
-    /// Calls go to that one.
+    /// Whether calls go to the second member.
     turned: bool,
     conn: Conn,
     names: Names,
-    /// A call of this case got no answer; the case's other calls are not worth the wait.
+    /// Whether a call of the current case has timed out. If so, its remaining calls fail immediately.
     hung: bool,
 }
 
@@ -63,9 +66,9 @@ impl Side {
         let urls = [self.server.site().peer(), site.peer()].map(|peer| format!("http://{peer}"));
         let add = MemberAddRequest { peer_ur_ls: vec![urls[1].clone()], is_learner: true };
         if let outcome @ (Outcome::Error(_) | Outcome::Broken(_)) = self.call(&add.into()) {
-            return Err(io::Error::other(format!("no learner was added: {outcome:?}")).into());
+            return Err(io::Error::other(format!("cannot add a learner: {outcome:?}")).into());
         }
-        // Of a flag that is given twice, the last one counts.
+        // These flags repeat some of the site's flags. The last occurrence takes effect.
         let initial = format!("--initial-cluster=m0={},m1={}", urls[0], urls[1]);
         let flags = ["--name=m1", &initial, "--initial-cluster-state=existing"];
         let second = Server::start_at(&self.binary, site, &flags).map_err(|(error, _)| error)?;
@@ -81,13 +84,13 @@ impl Side {
         Ok(())
     }
 
-    /// Where calls go.
+    /// Returns the address to which calls currently go.
     fn client(&self) -> SocketAddr {
         self.second.as_ref().filter(|_| self.turned).unwrap_or(&self.server).client()
     }
 
     fn restart(&mut self) -> Result<(), StartError> {
-        // etcd waits for its clients before it ends.
+        // Close the connection first, because etcd waits for its clients during a graceful shutdown.
         self.conn.close()?;
         self.server.restart(&self.binary)?;
         self.conn = Conn::open(self.server.client())?;
@@ -102,7 +105,7 @@ impl Side {
 
     fn exchange(&mut self, request: &Request) -> io::Result<Answer> {
         if self.hung {
-            return Err(io::Error::other("not asked: an earlier call of this case got no answer"));
+            return Err(io::Error::other("not sent, because an earlier call of this case timed out"));
         }
         let result = self.conn.exchange(request);
         self.hung = matches!(&result, Err(error) if is_timeout(error.kind()));
@@ -110,7 +113,7 @@ impl Side {
             &result,
             Ok(Answer { end: crate::harness::wire::End::Stream | crate::harness::wire::End::Reset(_), .. })
         ) {
-            // Whatever broke it, the next call deserves a connection of its own.
+            // The connection may be unusable, so open a new one for the next call.
             self.conn = Conn::open(self.client())?;
         }
         result
@@ -124,36 +127,66 @@ impl Side {
     }
 }
 
-/// The two servers.
+/// The reference server and the server under test, with the findings recorded so far.
 #[derive(Debug)]
 pub struct Pair {
-    /// The reference, then the subject.
+    /// The reference at index 0 and the subject at index 1.
     sides: [Side; 2],
     rows: Vec<String>,
     step: usize,
     findings: Vec<Finding>,
+    checks_timing: bool,
 }
 
 impl Pair {
-    /// Starts both with `flags`, each in a new directory.
+    /// Starts both servers with `flags`, each in a new directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if either server does not start or does not accept a connection.
     pub fn start(reference: &Binary, subject: &Binary, flags: &[&str]) -> Result<Pair, StartError> {
         let reference = Side::start(reference, flags)?;
         let subject = Side::start(subject, flags)?;
-        Ok(Pair { sides: [reference, subject], rows: Vec::new(), step: 0, findings: Vec::new() })
+        Ok(Pair {
+            sides: [reference, subject],
+            rows: Vec::new(),
+            step: 0,
+            findings: Vec::new(),
+            checks_timing: false,
+        })
     }
 
-    /// Waits until both have decided on their versions: etcd raises that of its storage only after a while.
+    /// Enables the checks whose result depends on the speed of the machine, including the exact comparison of
+    /// remaining lease TTLs.
+    pub fn enable_timing_checks(&mut self) {
+        self.checks_timing = true;
+        self.sides.iter_mut().for_each(|side| side.names.exact_ttls = true);
+    }
+
+    /// Returns whether a case may run checks whose result depends on the speed of the machine.
+    pub fn checks_timing(&self) -> bool {
+        self.checks_timing
+    }
+
+    /// Waits until each server reports a storage version equal to its cluster version. etcd updates its
+    /// storage version shortly after startup, and `Status` responses differ until then.
+    ///
+    /// A timeout is not an error. The wrong version then shows up as a difference.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a request for `/version` fails.
     pub fn settle(&self) -> io::Result<()> {
-        let deadline = Instant::now() + SETTLE_MAX;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         for side in &self.sides {
             while !side.is_settled()? && Instant::now() < deadline {
-                thread::sleep(Duration::from_millis(20));
+                thread::sleep(POLL_INTERVAL);
             }
         }
         Ok(())
     }
 
-    /// Stops both in the ordinary way and starts them again on their data.
+    /// Shuts both servers down gracefully and restarts them on their data directories.
     pub fn restart(&mut self) {
         self.step += 1;
         for index in 0..2 {
@@ -163,30 +196,30 @@ impl Pair {
         }
     }
 
-    /// Starts a learner beside each; calls go to it from now on.
+    /// Adds a learner to each server's cluster and starts it. Later calls go to the learners.
     pub fn join(&mut self) {
         self.step += 1;
         for index in 0..2 {
             if let Err(error) = self.sides[index].join() {
-                self.note("join", format!("{}: {error}", self.sides[index].binary.name));
+                self.note("add learner", format!("{}: {error}", self.sides[index].binary.name));
             }
         }
         if let Err(error) = self.settle() {
-            self.note("join", error.to_string());
+            self.note("add learner", error.to_string());
         }
     }
 
-    /// Calls go to the member that joined, or to the first one again.
+    /// Sends later calls to the member added by [`Pair::add_learners`], or to the first member again.
     pub fn turn(&mut self, to_second: bool) {
         for index in 0..2 {
             if let Err(error) = self.sides[index].turn(to_second) {
-                self.note("turn", format!("{}: {error}", self.sides[index].binary.name));
+                self.note("switch member", format!("{}: {error}", self.sides[index].binary.name));
             }
         }
     }
 
-    /// Writes down a server that ended by itself, with its last words, and starts it again on its data, so that one
-    /// crash does not hide what the other cases would find.
+    /// Records a finding for each server that has exited unexpectedly, with the end of its log, and restarts
+    /// it. The remaining cases can then still run.
     pub fn revive(&mut self) {
         for index in 0..2 {
             let Side { binary, server, .. } = &mut self.sides[index];
@@ -204,47 +237,48 @@ impl Pair {
             });
             self.note(
                 "",
-                format!("{name} ended by itself (started again: {revived:?}); its last words:\n{words}"),
+                format!("{name} exited unexpectedly (restart: {revived:?}). Its log ends with:\n{words}"),
             );
         }
     }
 
-    /// Calls show the last token of this user, or none.
+    /// Sends the most recent token of `user` with later calls, or no token if `user` is `None`. A user that
+    /// has never authenticated gets an invalid token.
     pub fn speak_as(&mut self, user: Option<&str>) {
         self.sides.iter_mut().for_each(|side| side.names.speaker = user.map(str::to_owned));
     }
 
-    /// From here on, findings belong to `rows`.
+    /// Starts a new case. Later findings are attributed to `rows`.
     pub fn begin(&mut self, rows: &[&str]) {
         self.sides.iter_mut().for_each(|side| side.hung = false);
         self.rows = rows.iter().map(|&row| row.to_owned()).collect();
         self.step = 0;
     }
 
-    /// Whether nothing was found since the last [`Pair::take_findings`].
+    /// Returns whether there has been no finding since the last [`Pair::take_findings`].
     pub fn is_clean(&self) -> bool {
         self.findings.is_empty()
     }
 
-    /// All findings so far; they are taken out.
+    /// Removes and returns the findings recorded so far.
     pub fn take_findings(&mut self) -> Vec<Finding> {
         std::mem::take(&mut self.findings)
     }
 
-    /// Calls both and compares; gives the reference's outcome.
+    /// Sends `call` to both servers, compares the outcomes, and returns the reference's outcome.
     pub fn call(&mut self, call: impl Into<Call>) -> Outcome {
         let call = call.into();
         self.step += 1;
         let [expected, found] = self.sides.each_mut().map(|side| side.call(&call));
         self.compare(&terse(&call), &expected, &found);
         if let Outcome::Broken(text) = &expected {
-            // Two servers that break alike prove nothing.
+            // A transport failure is a finding even if both servers fail in the same way.
             self.note(&terse(&call), format!("reference: {text}"));
         }
         expected
     }
 
-    /// Calls both and compares; both must succeed.
+    /// Compares the outcomes like [`Pair::call`], and also requires the call to succeed.
     pub fn succeeds(&mut self, call: impl Into<Call>) -> Outcome {
         let call = call.into();
         let outcome = self.call(call.clone());
@@ -254,19 +288,19 @@ impl Pair {
         outcome
     }
 
-    /// Calls both and compares; both must answer exactly this error.
+    /// Compares the outcomes like [`Pair::call`], and also requires the gRPC status `code` and `message`.
     pub fn fails(&mut self, call: impl Into<Call>, code: i32, message: &str) {
         let call = call.into();
         let outcome = self.call(call.clone());
-        let fits =
-            matches!(&outcome, Outcome::Error(status) if status.code == code && status.message == message);
-        if !fits {
+        if !outcome.is_error(code, message) {
             self.note(&terse(&call), format!("reference: expected {code} {message:?}, got {outcome:?}"));
         }
     }
 
-    /// Calls both; both must succeed, but what they answer may differ: for states that differ, as that of servers
-    /// which were filled up to their own idea of a quota.
+    /// Requires `call` to succeed on both servers, without comparing the responses.
+    ///
+    /// Use it where the servers' states legitimately differ, for example after each has been filled to its
+    /// quota.
     pub fn succeeds_loosely(&mut self, call: impl Into<Call>) {
         let call = call.into();
         self.step += 1;
@@ -276,7 +310,8 @@ impl Pair {
         }
     }
 
-    /// On each server by itself: makes `call`, and then those that its outcome asks for. Nothing is compared.
+    /// Sends `call` to each server, followed by the calls that `follow` derives from that server's outcome.
+    /// Nothing is compared.
     pub fn each(&mut self, call: Call, follow: impl Fn(Outcome) -> Vec<Call>) {
         self.step += 1;
         for side in &mut self.sides {
@@ -286,33 +321,78 @@ impl Pair {
         }
     }
 
-    /// Repeats `call` on each server until it gives an error that `enough` accepts, at most `max` times.
-    pub fn repeat_until(&mut self, call: impl Into<Call>, max: usize, enough: impl Fn(&Outcome) -> bool) {
+    /// Repeats `call` on each server until its outcome satisfies `condition`. The outcomes are not compared.
+    ///
+    /// A finding is recorded if that takes more than a minute.
+    pub fn wait_until(&mut self, call: impl Into<Call>, condition: impl Fn(&Outcome) -> bool) {
         let call = call.into();
-        self.step += 1;
-        let reached = self.sides.each_mut().map(|side| (0..max).any(|_| enough(&side.call(&call))));
-        if reached != [true; 2] {
-            self.note(&terse(&call), format!("not within {max} calls: [reference, subject] {reached:?}"));
+        self.retry(&terse(&call), |send| condition(&send(call.clone())));
+    }
+
+    /// Waits for a state that the servers should reach within `limit`.
+    ///
+    /// If timing is checked, this sleeps for `limit`, and the calls that follow verify the state. Otherwise it
+    /// works like [`Pair::wait_until`].
+    pub fn wait_within(
+        &mut self,
+        limit: Duration,
+        call: impl Into<Call>,
+        condition: impl Fn(&Outcome) -> bool,
+    ) {
+        if self.checks_timing {
+            thread::sleep(limit);
+        } else {
+            self.wait_until(call, condition);
         }
     }
 
-    /// Compares the SETTINGS that both have announced on their connections.
+    /// Runs `attempt` on each server until it returns true. Its argument sends a call to that server alone.
+    ///
+    /// A finding for the step `what` is recorded if that takes more than a minute.
+    pub fn retry(&mut self, what: &str, attempt: impl Fn(&mut dyn FnMut(Call) -> Outcome) -> bool) {
+        self.step += 1;
+        let reached = self.sides.each_mut().map(|side| {
+            let deadline = Instant::now() + WAIT_TIMEOUT;
+            while !attempt(&mut |call| side.call(&call)) {
+                if side.hung || Instant::now() >= deadline {
+                    return false;
+                }
+                thread::sleep(POLL_INTERVAL);
+            }
+            true
+        });
+        if reached != [true; 2] {
+            self.note(what, format!("timed out; condition met by [reference, subject]: {reached:?}"));
+        }
+    }
+
+    /// Compares the HTTP/2 settings that the servers have sent on the current connections.
     pub fn settings(&mut self) {
         let [expected, found] = self.sides.each_ref().map(|side| side.conn.server_settings().to_vec());
         self.compare("SETTINGS", &expected, &found);
     }
 
-    /// The store's revision, as both should say.
+    /// Returns the current revision, after checking that both servers report the same one.
     pub fn revision(&mut self) -> i64 {
         self.succeeds(super::build::get("revision")).revision().unwrap_or_default()
     }
 
-    /// Sends `request` as it is to both and compares all that comes back. Errors come out as text.
+    /// Sends `request` unchanged to both servers, compares frames, headers and bodies, and returns the
+    /// reference's outcome.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the I/O error if the exchange with the reference fails. The errors of the two
+    /// servers have already been compared, so callers may ignore the result.
     pub fn raw(&mut self, request: &Request) -> Result<RawOutcome, String> {
         self.raw_with(request, |_| {})
     }
 
-    /// The same, compared after `forgive`.
+    /// Works like [`Pair::raw`], but applies `normalize` to both outcomes before comparing them.
+    ///
+    /// # Errors
+    ///
+    /// See [`Pair::raw`].
     pub fn raw_with(
         &mut self,
         request: &Request,
@@ -332,7 +412,12 @@ impl Pair {
         std::mem::replace(&mut outcomes[0], Err(String::new()))
     }
 
-    /// Sends one HTTP/1.1 request to both client ports and compares after `forgive`.
+    /// Sends an HTTP/1.1 request to the client port of both servers, applies `normalize` to the responses,
+    /// compares them, and returns the reference's response.
+    ///
+    /// # Errors
+    ///
+    /// See [`Pair::raw`].
     pub fn http_with(
         &mut self,
         method: &str,
@@ -352,7 +437,11 @@ impl Pair {
         std::mem::replace(&mut answers[0], Err(String::new()))
     }
 
-    /// Posts JSON to both client ports and compares after `forgive`.
+    /// Works like [`Pair::http_with`] for a POST request with `body`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Pair::raw`].
     pub fn post(
         &mut self,
         path: &str,
@@ -372,29 +461,39 @@ impl Pair {
         std::mem::replace(&mut answers[0], Err(String::new()))
     }
 
-    /// The same with nothing forgiven.
+    /// Works like [`Pair::http_with`], without extra headers or normalization.
+    ///
+    /// # Errors
+    ///
+    /// See [`Pair::raw`].
     pub fn http(&mut self, method: &str, path: &str) -> Result<HttpAnswer, String> {
         self.http_with(method, path, &[], |_| {})
     }
 
-    /// Writes down that the reference does not do what the row says.
+    /// Records a finding unless `condition` holds. Cases use it to check that the reference behaves as their
+    /// rows say. `text` describes the expected behaviour.
     pub fn expect(&mut self, fact: bool, text: &str) {
         if !fact {
-            self.note("fact", format!("reference: {text}"));
+            self.note("expectation", format!("reference: failed check: {text}"));
         }
     }
 
-    /// Client addresses, the reference's first.
+    /// Returns the client addresses of the reference and the subject, in that order.
     pub fn addresses(&self) -> [SocketAddr; 2] {
         self.sides.each_ref().map(|side| side.server.client())
     }
 
-    /// One message of a stream that one side sent.
+    /// Decodes and normalizes a stream message from the reference (`side` 0) or the subject (`side` 1).
+    ///
+    /// # Panics
+    ///
+    /// Panics if `side` is greater than 1.
     pub fn outcome(&mut self, side: usize, call: &Call, bytes: &[u8]) -> Outcome {
         Outcome::of_message(call, bytes, &mut self.sides[side].names)
     }
 
-    /// Compares what streams of both brought.
+    /// Compares two values that a case obtained itself, such as the messages of two streams. `expected` is
+    /// the reference's value, and `what` describes the step in the report.
     pub fn compare_stream<T: std::fmt::Debug + PartialEq>(&mut self, what: &str, expected: &T, found: &T) {
         self.step += 1;
         self.compare(what, expected, found);
@@ -412,17 +511,22 @@ impl Pair {
     }
 }
 
-const SETTLE_MAX: Duration = Duration::from_secs(8);
+/// Timeout for a server to reach an expected state. It only detects hangs.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of log lines reported for a server that has exited unexpectedly.
 const LAST_WORDS: usize = 6;
+/// Maximum number of differing lines in one finding.
 const LINES_MAX: usize = 8;
+/// Maximum number of characters of a request or a line in a finding.
 const TEXT_MAX: usize = 600;
 
-/// Which of the two a socket's timeout gives differs between systems.
+/// Returns whether `kind` is a socket timeout. Operating systems report it as either of two kinds.
 fn is_timeout(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock)
 }
 
-/// The lines that differ between two pretty-printed values, with the fields they are in.
+/// Describes the first lines that differ between two pretty-printed values, each with its field path.
 fn first_differences(expected: &str, found: &str) -> String {
     let expected = expected.lines().collect::<Vec<_>>();
     let found = found.lines().collect::<Vec<_>>();
@@ -437,7 +541,7 @@ fn first_differences(expected: &str, found: &str) -> String {
     out.join("\n")
 }
 
-/// The path of fields around line `at` of a pretty-printed value.
+/// Returns the path of the fields that enclose line `index` of a pretty-printed value.
 fn enclosing(lines: &[&str], at: usize) -> String {
     let indent = |line: &str| line.len() - line.trim_start().len();
     let mut path = Vec::new();
@@ -465,7 +569,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn differences_name_their_field() {
+    fn difference_is_reported_with_its_field_path() {
         let a = "Reply {\n    header: Some(\n        revision: 1,\n    ),\n    count: 2,\n}";
         let b = a.replace("revision: 1", "revision: 2");
         assert_eq!(

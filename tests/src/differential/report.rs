@@ -1,4 +1,4 @@
-//! What a run found, and whether that is good enough.
+//! Prints the results of a differential run and decides whether it has passed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,7 +6,7 @@ use std::fmt;
 use super::pair::Finding;
 use super::rows::Rows;
 
-/// The hand-written cases' outcome.
+/// The results of the hand-written cases.
 #[derive(Debug, Default)]
 pub struct CaseReport {
     cases: usize,
@@ -15,20 +15,22 @@ pub struct CaseReport {
 }
 
 impl CaseReport {
-    /// Adds one case.
+    /// Adds the rows and findings of one case.
     pub(super) fn add(&mut self, rows: &'static [&'static str], findings: Vec<Finding>) {
         self.cases += 1;
         self.covered.extend(rows);
         self.findings.extend(findings);
     }
 
-    /// Everything found.
+    /// Returns all findings, including the known differences.
     pub fn findings(&self) -> &[Finding] {
         &self.findings
     }
 
-    /// Prints the outcome; true if nothing but known differences was found. With `complete`, every row in scope
-    /// must have had its case as well.
+    /// Prints the results and returns whether the run has passed.
+    ///
+    /// A run passes if all findings are known differences and all row IDs exist. If `complete` is set, every
+    /// row in scope must also have been covered by a case.
     pub fn print(&self, rows: &Rows, complete: bool) -> bool {
         let (known, new): (Vec<_>, Vec<_>) =
             self.findings.iter().partition(|finding| rows.reason(&finding.rows).is_some());
@@ -36,19 +38,20 @@ impl CaseReport {
             println!("{finding}\n");
         }
         for finding in &known {
-            let reason = rows.reason(&finding.rows).expect("partitioned above");
-            println!("known: {} ({reason})", finding.rows.join(" "));
+            let reason = rows.reason(&finding.rows).expect("the finding was classified as known above");
+            println!("known difference: {} ({reason})", finding.rows.join(" "));
         }
         let missing = if complete { rows.without_case(&self.covered) } else { Vec::new() };
         for row in &missing {
-            println!("no case: {} ({})", row.id, row.text);
+            println!("row without a case: {} ({})", row.id, row.text);
         }
         let unknown = rows.unknown(&self.covered);
         for id in &unknown {
-            println!("no such row: {id}");
+            println!("row missing from rows.toml: {id}");
         }
         println!(
-            "cases: {} run, {} of {} rows in scope covered, {} new and {} known differences; rows for later: {:?}",
+            "cases: {} run, covering {} rows ({} in scope), {} new and {} known differences; rows out of \
+             scope: {:?}",
             self.cases,
             self.covered.len() - unknown.len(),
             rows.in_scope(),
@@ -60,40 +63,40 @@ impl CaseReport {
     }
 }
 
-/// The generated calls' outcome.
+/// The results of the generated calls.
 #[derive(Debug)]
 pub struct GeneratedReport {
-    /// The seed that gives the same calls again.
+    /// The seed, which reproduces the same calls.
     pub seed: u64,
-    /// Calls made of each kind.
+    /// The number of calls in each category.
     pub kinds: BTreeMap<&'static str, usize>,
-    /// How many were answered with an error by the reference, by text.
+    /// The number of errors that the reference returned, by status code and message.
     pub errors: BTreeMap<String, usize>,
-    /// The first difference with the fewest calls that were found to lead to it.
+    /// The first difference, with the shortest sequence of calls that was found to reproduce it.
     pub difference: Option<(Finding, Vec<String>)>,
 }
 
 impl GeneratedReport {
-    /// Prints the outcome; true if there was no difference.
+    /// Prints the results and returns whether the servers agreed on every call.
     pub fn print(&self) -> bool {
         if let Some((finding, calls)) = &self.difference {
-            println!("{finding}\nCalls that lead to it on a new store:");
+            println!("{finding}\nCalls that reproduce it on an empty store:");
             for call in calls {
                 println!("  {call}");
             }
         }
         let total = self.kinds.values().sum::<usize>();
-        println!("kinds of calls:");
+        println!("calls by category:");
         for (kind, count) in &self.kinds {
             println!("  {kind:20} {count:6}  {:5.1} %", *count as f64 * 100.0 / total as f64);
         }
-        println!("errors of the reference:");
+        println!("errors returned by the reference:");
         for (text, count) in &self.errors {
             println!("  {count:6}  {text}");
         }
         let differences = usize::from(self.difference.is_some());
         println!(
-            "generated: {total} calls on both sides with --seed {}, {differences} differences",
+            "generated: {total} calls to both servers with --seed {}, {differences} differences",
             self.seed
         );
         self.difference.is_none()

@@ -1,5 +1,8 @@
-//! `tests/differential/rows.toml`: every fact about the wire that a case must stand for, by id, and
-//! `known.toml`: the differences that are there on purpose.
+//! Loads the checklist of behaviours and the list of intended differences.
+//!
+//! A *row* of `tests/differential/rows.toml` describes one behaviour of etcd that a client can observe. Every
+//! row that is in scope must be covered by a case. `known.toml` lists the rows in which Kontiki differs from
+//! etcd on purpose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -9,19 +12,19 @@ use serde::Deserialize;
 
 use crate::harness::scratch::workspace;
 
-/// One fact.
+/// One client-visible behaviour.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Row {
-    /// What cases call it.
+    /// The ID by which cases refer to this row.
     pub id: String,
-    /// The fact, in a few words.
+    /// A short description of the behaviour.
     pub text: String,
-    /// The milestone that it waits for; without one it is in scope.
+    /// The reason why `differential cases` does not cover this row, or `None` if the row is in scope.
     pub later: Option<String>,
 }
 
-/// One difference that is there on purpose.
+/// An intended difference from etcd.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Known {
@@ -29,7 +32,7 @@ struct Known {
     reason: String,
 }
 
-/// All facts and known differences.
+/// The contents of `rows.toml` and `known.toml`.
 #[derive(Clone, Debug)]
 pub struct Rows {
     rows: BTreeMap<String, Row>,
@@ -48,7 +51,12 @@ struct KnownFile {
 }
 
 impl Rows {
-    /// Reads both files of this repository.
+    /// Reads both files from `tests/differential`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be read or parsed, if a row ID occurs twice, or if `known.toml` names an
+    /// unknown row.
     pub fn load() -> io::Result<Rows> {
         let folder = workspace().join("tests/differential");
         let rows: RowsFile = read(&folder.join("rows.toml"))?;
@@ -56,22 +64,22 @@ impl Rows {
         let mut by_id = BTreeMap::new();
         for row in rows.row {
             if let Some(twice) = by_id.insert(row.id.clone(), row) {
-                return Err(invalid(format!("rows.toml: {} is there twice", twice.id)));
+                return Err(invalid(format!("rows.toml: duplicate row ID {}", twice.id)));
             }
         }
         if let Some(stray) = known.known.iter().find(|known| !by_id.contains_key(&known.row)) {
-            return Err(invalid(format!("known.toml: no row is called {}", stray.row)));
+            return Err(invalid(format!("known.toml: row {} is not in rows.toml", stray.row)));
         }
         let known = known.known.into_iter().map(|known| (known.row, known.reason)).collect();
         Ok(Rows { rows: by_id, known })
     }
 
-    /// How many rows are in scope.
+    /// Returns the number of rows in scope.
     pub fn in_scope(&self) -> usize {
         self.rows.values().filter(|row| row.later.is_none()).count()
     }
 
-    /// How many rows wait for each later milestone.
+    /// Returns the number of rows that are out of scope, by reason.
     pub fn waiting(&self) -> BTreeMap<&str, usize> {
         let mut counts = BTreeMap::new();
         for later in self.rows.values().filter_map(|row| row.later.as_deref()) {
@@ -80,17 +88,17 @@ impl Rows {
         counts
     }
 
-    /// Rows in scope that are not among `covered`.
+    /// Returns the rows in scope whose IDs are not in `covered`.
     pub fn without_case<'a>(&'a self, covered: &BTreeSet<&str>) -> Vec<&'a Row> {
         self.rows.values().filter(|row| row.later.is_none() && !covered.contains(row.id.as_str())).collect()
     }
 
-    /// Ids among `covered` that no row has.
+    /// Returns the IDs in `covered` that do not belong to any row.
     pub fn unknown<'a>(&self, covered: &BTreeSet<&'a str>) -> Vec<&'a str> {
         covered.iter().copied().filter(|&id| !self.rows.contains_key(id)).collect()
     }
 
-    /// Why a difference in a case of `rows` is there on purpose, if it is.
+    /// Returns the reason for an intended difference, if `known.toml` lists any of `rows`.
     pub fn reason(&self, rows: &[String]) -> Option<&str> {
         rows.iter().find_map(|row| self.known.get(row)).map(String::as_str)
     }
@@ -111,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_row_in_scope_has_a_case_and_every_case_a_row() {
+    fn rows_in_scope_have_cases_and_cases_name_existing_rows() {
         let rows = Rows::load().unwrap();
         let covered = covered_rows();
         let missing = rows.without_case(&covered);

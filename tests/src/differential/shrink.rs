@@ -1,4 +1,4 @@
-//! Runs generated calls and, when the servers differ, looks for the fewest calls that still show it.
+//! Runs generated calls and, if the servers differ, shrinks the sequence to a short reproduction.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,10 +11,15 @@ use super::pair::{Finding, Pair};
 use super::report::GeneratedReport;
 use super::terse::terse;
 
-/// Shrinking starts two servers for each try; after this long the best so far is good enough.
+/// Time limit for shrinking, which starts two new servers per attempt. After it, the shortest sequence found
+/// so far is reported.
 const SHRINK_MAX: Duration = Duration::from_secs(90);
 
-/// Makes `cases` calls from `seed` on both, or fewer if they differ.
+/// Sends `cases` calls generated from `seed` to both servers. Stops at the first difference and shrinks it.
+///
+/// # Errors
+///
+/// Fails if a server does not start.
 pub fn run_generated(
     reference: &Binary,
     subject: &Binary,
@@ -41,7 +46,7 @@ pub fn run_generated(
         let findings = pair.take_findings();
         if let Some(finding) = findings.into_iter().reduce(Finding::and) {
             drop(pair);
-            println!("at call {} of seed {seed}, now shrinking: {finding}", calls.len());
+            println!("difference at call {} of seed {seed}; shrinking the sequence: {finding}", calls.len());
             let (finding, calls) = shrink(reference, subject, finding, calls)?;
             report.difference = Some((finding, calls.iter().map(terse).collect()));
             break;
@@ -62,21 +67,21 @@ fn shrink(
     })
 }
 
-/// What became of a try with fewer calls.
+/// The result of replaying a shorter sequence.
 enum Tried<F> {
-    /// It still fails, so, after this many of the calls.
+    /// The sequence still fails. The fields are the failure and the number of items needed to reach it.
     Fails(F, usize),
     Passes,
     GiveUp,
 }
 
-/// Takes out ever smaller runs of items as long as a failure stays (delta debugging, Zeller 1999).
+/// Removes ever smaller chunks of `items` for as long as the failure persists (delta debugging, Zeller 1999).
 fn reduce<F, T: Clone, E>(
     mut failure: F,
     mut items: Vec<T>,
     mut attempt: impl FnMut(&[T]) -> Result<Tried<F>, E>,
 ) -> Result<(F, Vec<T>), E> {
-    // Mostly the last few are enough, and few are quickly tried.
+    // Try short suffixes first. They are often sufficient and are quick to replay.
     let mut tail = 1;
     while tail < items.len() {
         let few = &items[items.len() - tail..];
@@ -110,7 +115,7 @@ fn reduce<F, T: Clone, E>(
     Ok((failure, items))
 }
 
-/// Makes `calls` on two new servers up to the first difference.
+/// Sends `calls` to two new servers and stops at the first difference.
 fn replay(reference: &Binary, subject: &Binary, calls: &[Call]) -> Result<Tried<Finding>, StartError> {
     let mut pair = Pair::start(reference, subject, &[])?;
     for (index, call) in calls.iter().enumerate() {
@@ -129,10 +134,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_needed_stays() {
+    fn reduce_keeps_exactly_the_items_that_cause_the_failure() {
         let check = |needed: &[u32]| {
             let result = reduce((), (0..100).collect(), |fewer| {
-                let last = needed.last().expect("not empty");
+                let last = needed.last().expect("at least one item is needed");
                 let fails = needed.iter().all(|item| fewer.contains(item));
                 let length = fewer.iter().position(|item| item == last).map_or(0, |at| at + 1);
                 Ok::<_, Infallible>(if fails { Tried::Fails((), length) } else { Tried::Passes })

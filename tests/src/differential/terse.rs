@@ -1,13 +1,13 @@
-//! Requests as text for people: what `Debug` says, without the fields that hold their default.
+//! Formats requests compactly for reports, by removing default-valued fields from their `Debug` output.
 
 use std::fmt::Debug;
 
 const DEFAULTS: [&str; 6] = ["0", "false", "b\"\"", "[]", "None", "Key"];
 
-/// Longer values are cut.
+/// Maximum number of characters per field. Longer fields are truncated.
 const FIELD_MAX: usize = 100;
 
-/// `value` without default fields.
+/// Returns the `Debug` output of `value` without the fields that have their default value.
 pub fn terse(value: &impl Debug) -> String {
     let text = format!("{value:?}");
     let mut out = String::with_capacity(text.len());
@@ -25,7 +25,8 @@ pub fn terse(value: &impl Debug) -> String {
     out.replace(", }", " }").replace("{ }", "{}").replace("{  }", "{}").replace(",  }", " }")
 }
 
-/// The next `name: value` whose value is a plain word, what is before it, and what follows.
+/// Finds the next `name: value`, where the value extends to the next delimiter. Returns the text before the
+/// field, the field, and the text after it.
 fn next_field(text: &str) -> Option<(&str, &str, &str)> {
     let colon = text.find(": ")?;
     let start = text[..colon].rfind([' ', '(', '{']).map_or(0, |at| at + 1);
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_left_out() {
+    fn default_fields_are_omitted() {
         let check = |call: Call, expected: &str| assert_eq!(terse(&call), expected);
         check(get("a").into(), r#"Range(RangeRequest { key: b"a" })"#);
         check(put("a", "b").into(), r#"Put(PutRequest { key: b"a", value: b"b" })"#);

@@ -1,5 +1,7 @@
-//! etcd sorts a range with an unstable sort, so the order among equal sort values is nobody's promise (kv.md §3).
-//! This makes two answers that differ only in that equal, and nothing else.
+//! Normalizes the order of ties in sorted range responses.
+//!
+//! etcd sorts ranges with an unstable sort, so the order of keys with equal sort values is unspecified. This
+//! module makes two responses equal if they differ only in that order, and preserves other differences.
 
 use bytes::Bytes;
 
@@ -12,7 +14,7 @@ use pb::response_op::Response;
 
 use super::call::{Call, Reply};
 
-/// Puts ties in `reply` into one order.
+/// Puts the ties in every range response within `reply` into a canonical order.
 pub fn settle_ties(call: &Call, reply: &mut Reply) {
     match (call, reply) {
         (Call::Range(request), Reply::Range(response)) => settle_range(request, response),
@@ -38,7 +40,7 @@ fn settle_txn(request: &pb::TxnRequest, response: &mut pb::TxnResponse) {
 
 fn settle_range(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
     let by_key = request.sort_target == SortTarget::Key as i32;
-    // Values that keys_only took out were still sorted by.
+    // With `keys_only`, the server sorts by values that it then omits, so ties cannot be recognized.
     let blind = request.keys_only && request.sort_target == SortTarget::Value as i32;
     if by_key {
         return;
@@ -56,7 +58,7 @@ fn settle_range(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
     let last = groups.len().saturating_sub(1);
     for (index, group) in groups.into_iter().enumerate() {
         if index == last && cut {
-            // The limit may have cut through these ties: any of them may be here.
+            // The limit may have cut through this group of ties, so any of its keys may have been returned.
             group.iter_mut().for_each(|kv| *kv = anonymous(request, kv));
         } else {
             group.sort_by(|a, b| a.key.cmp(&b.key));
@@ -74,6 +76,7 @@ fn sort_value(request: &pb::RangeRequest, kv: &KeyValue) -> (i64, Bytes) {
     }
 }
 
+/// Returns a key-value pair that holds only the sort value of `kv`.
 fn anonymous(request: &pb::RangeRequest, kv: &KeyValue) -> KeyValue {
     let (number, value) = sort_value(request, kv);
     KeyValue { version: number, value, ..KeyValue::default() }
@@ -92,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn only_ties_are_forgiven() {
+    fn only_the_order_of_ties_is_ignored() {
         let request = pb::RangeRequest { sort_target: SortTarget::Version as i32, ..Default::default() };
         let alike = |a: &[(&str, i64)], b: &[(&str, i64)], more: bool| {
             let [a, b] = [a, b].map(|pairs| {

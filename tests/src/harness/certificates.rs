@@ -1,4 +1,4 @@
-//! Certificates for servers and clients under test, as files and as rustls wants them.
+//! Issues certificates for TLS tests, both as PEM files for servers and as rustls configurations for clients.
 
 use std::fs;
 use std::io;
@@ -13,66 +13,72 @@ use rustls::crypto::ring;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{ClientConfig, RootCertStore};
 
-/// Who issues certificates.
+/// A self-signed certificate authority (CA).
 pub struct Authority {
     certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// A certificate and its key.
+/// A certificate issued by a [`CertificateAuthority`], together with its private key.
 pub struct Issued {
     certificate: Certificate,
     key: KeyPair,
     serial: SerialNumber,
 }
 
-/// A certificate and its key as files.
+/// The paths of a certificate and its private key on disk.
 #[derive(Clone, Debug)]
 pub struct Files {
-    /// The certificate.
+    /// The certificate file, in PEM format.
     pub certificate: PathBuf,
-    /// Its key.
+    /// The private key file, in PEM format.
     pub key: PathBuf,
 }
 
 impl Authority {
-    /// A new one.
+    /// Creates a CA with a new key and the common name `name`.
     pub fn new(name: &str) -> Authority {
         let mut params = params(name, &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate().expect("there are random bytes");
-        let certificate = params.self_signed(&key).expect("the key is made for this");
+        let key = KeyPair::generate().expect("key generation should succeed");
+        let certificate = params.self_signed(&key).expect("self-signing with a new key should succeed");
         Authority { certificate, issuer: Issuer::new(params, key) }
     }
 
-    /// Its own certificate.
+    /// Returns the CA's own certificate in PEM format.
     pub fn pem(&self) -> String {
         self.certificate.pem()
     }
 
-    /// A certificate for `common` with these names and addresses.
+    /// Issues a certificate for `common_name`. `names` lists its subject alternative names, which may be DNS
+    /// names or IP addresses.
+    ///
+    /// # Panics
+    ///
+    /// Panics if one of `names` is not a valid subject alternative name.
     pub fn issue(&self, common: &str, names: &[&str]) -> Issued {
         self.issue_until(common, names, 4000)
     }
 
-    /// The same, expired since the year 2000.
+    /// Issues a certificate for `common_name` that expired on 1 January 2000.
     pub fn issue_expired(&self, common: &str) -> Issued {
         self.issue_until(common, &[], 2000)
     }
 
     fn issue_until(&self, common: &str, names: &[&str], year: i32) -> Issued {
-        let key = KeyPair::generate().expect("there are random bytes");
-        // Part of the key: as good as random.
+        let key = KeyPair::generate().expect("key generation should succeed");
+        // Bytes of the new public key are random enough to serve as a unique serial number.
         let serial = SerialNumber::from_slice(&key.public_key_raw()[1..16]);
         let mut params = params(common, names);
         params.not_after = date_time_ymd(year, 1, 1);
         params.serial_number = Some(serial.clone());
-        let certificate = params.signed_by(&key, &self.issuer).expect("the key is made for this");
+        let certificate =
+            params.signed_by(&key, &self.issuer).expect("signing with the CA key should succeed");
         Issued { certificate, key, serial }
     }
 
-    /// A revocation list in DER, as etcd wants it.
+    /// Returns a certificate revocation list (CRL) that names `revoked`, in the DER format that etcd expects.
     pub fn revoke(&self, revoked: &[&Issued]) -> Vec<u8> {
         let revoked_certs = revoked.iter().map(|issued| RevokedCertParams {
             serial_number: issued.serial.clone(),
@@ -88,19 +94,23 @@ impl Authority {
             revoked_certs: revoked_certs.collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        list.signed_by(&self.issuer).expect("the key is made for this").der().to_vec()
+        list.signed_by(&self.issuer).expect("signing with the CA key should succeed").der().to_vec()
     }
 }
 
 fn params(common: &str, names: &[&str]) -> CertificateParams {
     let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
-    let mut params = CertificateParams::new(names).expect("names of tests are sound");
+    let mut params = CertificateParams::new(names).expect("subject alternative names should be valid");
     params.distinguished_name.push(DnType::CommonName, common);
     params
 }
 
 impl Issued {
-    /// Writes both into `dir`, or over what is there under that name.
+    /// Writes the certificate to `dir/NAME.crt` and the key to `dir/NAME.key`, replacing existing files.
+    ///
+    /// # Errors
+    ///
+    /// Fails if either file cannot be written.
     pub fn write(&self, dir: &Path, name: &str) -> io::Result<Files> {
         let files =
             Files { certificate: dir.join(format!("{name}.crt")), key: dir.join(format!("{name}.key")) };
@@ -110,23 +120,25 @@ impl Issued {
     }
 }
 
-/// A client that trusts `authority`, shows `identity` if there is one, and offers `protocols`.
+/// Returns a client configuration that trusts `authority`, presents `identity` as its client certificate if
+/// one is given, and offers `protocols` through ALPN.
 pub fn client(authority: &Authority, identity: Option<&Issued>, protocols: &[&str]) -> Arc<ClientConfig> {
     let mut trusted = RootCertStore::empty();
-    trusted.add(authority.certificate.der().clone()).expect("it is a certificate");
-    #[expect(deprecated, reason = "the server under test has no other")]
+    trusted.add(authority.certificate.der().clone()).expect("the CA certificate should be valid");
+    #[expect(deprecated, reason = "the server under test uses the same provider")]
     let provider = Arc::new(ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .expect("the defaults fit each other")
+        .expect("the provider should support the default TLS versions")
         .with_root_certificates(trusted);
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(issued) => {
-            let key = PrivateKeyDer::try_from(issued.key.serialize_der()).expect("it is a key");
+            let key = PrivateKeyDer::try_from(issued.key.serialize_der())
+                .expect("the private key should be valid DER");
             builder
                 .with_client_auth_cert(vec![issued.certificate.der().clone()], key)
-                .expect("the key belongs to the certificate")
+                .expect("the key should match the certificate")
         }
     };
     config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();

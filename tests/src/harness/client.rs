@@ -1,4 +1,4 @@
-//! Typed unary calls over HTTP/2: one prost message in, one out, or the gRPC status.
+//! A blocking client for unary etcd RPCs, with typed requests and responses.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,86 +8,142 @@ use prost::Message;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::wire::{Answer, Conn, End, Request, Status, StreamId};
 
-/// What a call gives: the outer error is the connection's, the inner one the server's answer.
+/// The result of a unary call.
+///
+/// The outer error is a transport or protocol failure. The inner error is a gRPC status other than OK that
+/// the server returned.
 pub type Reply<R> = io::Result<Result<R, Status>>;
 
-/// A client of one server, with one connection.
+/// A client with one HTTP/2 connection to one server.
 #[derive(Debug)]
 pub struct Client {
     conn: Conn,
 }
 
 impl Client {
-    /// Connects to a client port.
+    /// Connects to the client port at `address`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection cannot be established.
     pub fn open(address: SocketAddr) -> io::Result<Client> {
         Ok(Client { conn: Conn::open(address)? })
     }
 
-    /// The connection, for requests that are not well-formed calls.
+    /// Returns the underlying connection, for setting timeouts or sending malformed requests.
     pub fn conn(&mut self) -> &mut Conn {
         &mut self.conn
     }
 
-    /// Calls `path` and waits.
+    /// Calls the gRPC method at `path` and waits for the response.
+    ///
+    /// # Errors
+    ///
+    /// See [`Reply`].
     pub fn call<Q: Message, R: Message + Default>(&mut self, path: &str, request: &Q) -> Reply<R> {
         let answer = self.conn.exchange(&Request::grpc(path, &request.encode_to_vec()))?;
         parse(&answer)
     }
 
-    /// Calls `path` without waiting; [`Client::finish`] takes the answer.
+    /// Starts a call to the gRPC method at `path` without waiting. Pass the result to [`Client::finish`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request cannot be sent.
     pub fn start<Q: Message>(&mut self, path: &str, request: &Q) -> io::Result<StreamId> {
         self.conn.start(&Request::grpc(path, &request.encode_to_vec()))
     }
 
-    /// Waits for the answer to a started call.
+    /// Waits for the response to a call begun with [`Client::start`].
+    ///
+    /// # Errors
+    ///
+    /// See [`Reply`].
     pub fn finish<R: Message + Default>(&mut self, stream: StreamId) -> Reply<R> {
         parse(&self.conn.finish(stream)?)
     }
 
-    /// KV.Range.
+    /// Calls `KV.Range`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Reply`].
     pub fn range(&mut self, request: &pb::RangeRequest) -> Reply<pb::RangeResponse> {
         self.call("/etcdserverpb.KV/Range", request)
     }
 
-    /// KV.Put of one pair.
+    /// Calls `KV.Put` with a key, a value and no options.
+    ///
+    /// # Errors
+    ///
+    /// See [`Reply`].
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Reply<pb::PutResponse> {
         let request =
             pb::PutRequest { key: key.to_vec().into(), value: value.to_vec().into(), ..Default::default() };
         self.call("/etcdserverpb.KV/Put", &request)
     }
 
-    /// KV.DeleteRange.
+    /// Calls `KV.DeleteRange`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Reply`].
     pub fn delete(&mut self, request: &pb::DeleteRangeRequest) -> Reply<pb::DeleteRangeResponse> {
         self.call("/etcdserverpb.KV/DeleteRange", request)
     }
 
-    /// KV.Txn.
+    /// Calls `KV.Txn`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Reply`].
     pub fn txn(&mut self, request: &pb::TxnRequest) -> Reply<pb::TxnResponse> {
         self.call("/etcdserverpb.KV/Txn", request)
     }
 
-    /// KV.Compact.
+    /// Calls `KV.Compact`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Reply`].
     pub fn compact(&mut self, revision: i64, physical: bool) -> Reply<pb::CompactionResponse> {
         self.call("/etcdserverpb.KV/Compact", &pb::CompactionRequest { revision, physical })
     }
 
-    /// Maintenance.Alarm.
+    /// Calls `Maintenance.Alarm`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Reply`].
     pub fn alarm(&mut self, request: &pb::AlarmRequest) -> Reply<pb::AlarmResponse> {
         self.call("/etcdserverpb.Maintenance/Alarm", request)
     }
 
-    /// Maintenance.HashKV, 0 for the newest revision.
+    /// Calls `Maintenance.HashKV`. A `revision` of 0 means the current revision.
+    ///
+    /// # Errors
+    ///
+    /// See [`Reply`].
     pub fn hash_kv(&mut self, revision: i64) -> Reply<pb::HashKvResponse> {
         self.call("/etcdserverpb.Maintenance/HashKV", &pb::HashKvRequest { revision })
     }
 
-    /// Maintenance.Status.
+    /// Calls `Maintenance.Status`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Reply`].
     pub fn status(&mut self) -> Reply<pb::StatusResponse> {
         self.call("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {})
     }
 }
 
-/// Reads a unary answer. Errors: a stream that ended without a status, or a message that is not `R`.
+/// Decodes the response to a unary call.
+///
+/// # Errors
+///
+/// Fails if the stream was reset or closed, has no gRPC status, or does not hold exactly one message of type
+/// `R`. A status other than OK is returned as the inner error.
 pub fn parse<R: Message + Default>(answer: &Answer) -> Reply<R> {
     let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
     if answer.end != End::Stream {
@@ -99,7 +155,7 @@ pub fn parse<R: Message + Default>(answer: &Answer) -> Reply<R> {
     }
     let messages = answer.messages()?;
     let [message] = messages.as_slice() else {
-        return Err(invalid(format!("{} messages in a unary answer", messages.len())));
+        return Err(invalid(format!("expected one message in a unary response, got {}", messages.len())));
     };
     let response = R::decode(message.bytes.as_slice()).map_err(|error| invalid(error.to_string()))?;
     Ok(Ok(response))

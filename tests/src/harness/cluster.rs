@@ -1,5 +1,8 @@
-//! The members of one cluster as processes: any etcd-compatible binary, started with etcd's flags, each with a name, a
-//! place and a directory that outlive the process.
+//! Runs the members of one cluster as child processes.
+//!
+//! Any etcd-compatible program can be used, because members are configured only through etcd's flags. A
+//! member keeps its name, addresses and data directory when its process is restarted. Methods identify a
+//! member by its index in [`Cluster::members`], and panic if the index is out of range.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,43 +17,44 @@ use crate::harness::network::{Network, Place};
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::{Binary, Process, StartError};
 
-/// A member that does not tell its status in this time is passed over.
+/// Timeout for a status request. It is short because callers skip members that do not respond, such as paused
+/// or partitioned ones, and poll again.
 const STATUS_MAX: Duration = Duration::from_secs(1);
-/// How long anything may take that members do together. Long, for it only bounds a failure: a busy disk alone can hold a
-/// start up for half a minute.
+/// Timeout for cluster-wide operations. It only detects hangs, so it is generous: a busy disk alone can delay
+/// a startup by half a minute.
 const WAIT_MAX: Duration = Duration::from_secs(90);
-/// How long a member may live on after SIGTERM: etcd waits 7 s for open streams to end, watches among them.
-const STOP_MAX: Duration = Duration::from_secs(20);
-/// Between two looks at something that takes a while.
+/// Time allowed for a member to exit after SIGTERM. etcd waits 7 s for open streams, including watches.
+const STOP_MAX: Duration = Duration::from_secs(60);
+/// Delay between two checks of a condition.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// One member.
+/// One cluster member, whether or not its process is running.
 #[derive(Debug)]
 pub struct Member {
-    /// What `--name` says.
+    /// The value of `--name`.
     pub name: String,
-    /// Where it listens.
+    /// The member's client and peer addresses.
     pub place: Place,
     dir: PathBuf,
-    /// `--initial-cluster` and `--initial-cluster-state`.
+    /// The values of `--initial-cluster` and `--initial-cluster-state`.
     initial: (String, &'static str),
     process: Option<Process>,
-    /// What earlier processes wrote.
+    /// Log lines of this member's earlier processes.
     said: Vec<String>,
 }
 
 impl Member {
-    /// Its process, if one was started and not ended by us.
+    /// Returns the member's most recent process, which may have exited, or `None` if none was started.
     pub fn process(&mut self) -> Option<&mut Process> {
         self.process.as_mut()
     }
 
-    /// The directory that holds its data directory.
+    /// Returns the parent of the member's data directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// All lines of all its processes.
+    /// Returns the log lines of all processes that this member has run, oldest first.
     pub fn log(&self) -> Vec<String> {
         let now = self.process.iter().flat_map(Process::lines);
         self.said.iter().cloned().chain(now).collect()
@@ -76,19 +80,23 @@ impl Member {
     }
 }
 
-/// All of them.
+/// A cluster of server processes. Dropping it kills them.
 #[derive(Debug)]
 pub struct Cluster {
     binary: Binary,
     network: Network,
     dir: PathBuf,
     members: Vec<Member>,
-    /// Places that were ever given.
+    /// Number of members created so far, including removed ones. It provides the next member's number.
     places: usize,
 }
 
 impl Cluster {
-    /// Founds a cluster of `count` members in `dir` and waits until all serve.
+    /// Bootstraps a new cluster of `count` members below `dir` and waits until all of them are ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a directory or address cannot be set up, or if a member does not become ready.
     pub fn start(binary: &Binary, network: Network, dir: &Path, count: usize) -> Result<Cluster, StartError> {
         let (binary, dir) = (binary.clone(), dir.to_path_buf());
         let mut cluster = Cluster { binary, network, dir, members: Vec::new(), places: 0 };
@@ -120,32 +128,41 @@ impl Cluster {
         each.collect::<Vec<_>>().join(",")
     }
 
-    /// The members, in the order in which they came.
+    /// Returns the current members in the order in which they were added.
     pub fn members(&mut self) -> &mut [Member] {
         &mut self.members
     }
 
-    /// Members are started with another program, or other flags, from now on.
+    /// Sets the program and flags used for all later launches. Running members are not affected.
     pub fn use_binary(&mut self, binary: Binary) {
         self.binary = binary;
     }
 
-    /// Where clients reach them.
+    /// Returns the client address of each member.
     pub fn clients(&self) -> Vec<SocketAddr> {
         self.members.iter().map(|member| member.place.client).collect()
     }
 
-    /// What joins them.
+    /// Returns the network that connects the members.
     pub fn network(&self) -> &Network {
         &self.network
     }
 
-    /// Starts a member's process on what it has and does not wait for it.
+    /// Starts a process for a member on its existing data directory, without waiting for it to become ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process cannot be spawned.
     pub fn launch(&mut self, at: usize) -> io::Result<()> {
         self.launch_by(at, &[])
     }
 
-    /// The same by way of a program and its arguments that becomes the member.
+    /// Starts a member like [`Cluster::launch`], but through `wrapper`: a program and its arguments, which
+    /// must `exec` the rest of its command line.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process cannot be spawned.
     pub fn launch_by(&mut self, at: usize, by: &[String]) -> io::Result<()> {
         let member = &mut self.members[at];
         if let Some(before) = member.process.take() {
@@ -158,40 +175,60 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a member that was launched serves.
+    /// Waits until a launched member is ready to serve clients.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process exits or is not ready within 90 s.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the member has never been launched.
     pub fn wait_ready(&mut self, at: usize) -> Result<(), StartError> {
-        self.members[at].process.as_mut().expect("it was launched").wait_ready(WAIT_MAX)
+        self.members[at].process.as_mut().expect("the member should have been launched").wait_ready(WAIT_MAX)
     }
 
-    /// kill -9.
+    /// Kills a member with SIGKILL and waits for it to exit.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signal cannot be sent.
     pub fn kill(&mut self, at: usize) -> io::Result<()> {
         self.members[at].process.as_mut().map_or(Ok(()), Process::kill)
     }
 
-    /// SIGTERM, and waits; a member that does not end is an error.
+    /// Sends SIGTERM to a member and waits for it to exit.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signal cannot be sent, or if the member is still running after 60 s. It is then killed.
     pub fn stop(&mut self, at: usize) -> io::Result<()> {
         let Some(process) = &mut self.members[at].process else { return Ok(()) };
         process.signal(Signal::TERM)?;
         match process.wait(STOP_MAX)? {
             Some(_) => Ok(()),
-            None => Err(io::Error::new(io::ErrorKind::TimedOut, "a member did not end after SIGTERM")),
+            None => Err(io::Error::new(io::ErrorKind::TimedOut, "a member did not exit after SIGTERM")),
         }
     }
 
-    /// SIGSTOP or SIGCONT.
+    /// Pauses a member with SIGSTOP, or resumes it with SIGCONT.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signal cannot be sent.
     pub fn pause(&self, at: usize, paused: bool) -> io::Result<()> {
         let signal = if paused { Signal::STOP } else { Signal::CONT };
         self.members[at].process.as_ref().map_or(Ok(()), |process| process.signal(signal))
     }
 
-    /// What a member says of itself, if it does so soon.
+    /// Returns a member's status, or `None` if the request fails or takes more than a second.
     pub fn status(&self, at: usize) -> Option<pb::StatusResponse> {
         let mut client = Client::open(self.members[at].place.client).ok()?;
         client.conn().set_patience(STATUS_MAX).ok()?;
         client.status().ok()?.ok()
     }
 
-    /// The one who leads by its own account, in the newest term.
+    /// Returns the index of the member that reports itself as leader. If several do, the highest term wins.
     pub fn leader(&self) -> Option<usize> {
         let leads = |at: usize| {
             let status = self.status(at)?;
@@ -201,17 +238,28 @@ impl Cluster {
         (0..self.members.len()).filter_map(leads).max().map(|(_, at)| at)
     }
 
-    /// Waits for a leader.
+    /// Waits until there is a leader and returns its index.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is none within 90 s.
     pub fn wait_leader(&self) -> io::Result<usize> {
         let mut leader = None;
-        self.wait("no member leads", || {
+        self.wait("no member is the leader", || {
             leader = self.leader();
             leader.is_some()
         })?;
-        Ok(leader.expect("waited for"))
+        Ok(leader.expect("the wait succeeded, so there is a leader"))
     }
 
-    /// Asks the leader `from` to hand over to `to`; whether it does is seen in who leads.
+    /// Asks member `from` to transfer leadership to member `to`.
+    ///
+    /// A rejected transfer or an unreachable target is not an error. Use [`Cluster::leader`] to see the
+    /// result.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection to `from` fails.
     pub fn move_leader(&self, from: usize, to: usize) -> io::Result<()> {
         let Some(header) = self.status(to).and_then(|status| status.header) else { return Ok(()) };
         let mut client = Client::open(self.members[from].place.client)?;
@@ -222,6 +270,10 @@ impl Cluster {
     }
 
     /// Waits until every member has applied `revision` and knows a leader.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a member has not done so within 90 s.
     pub fn wait_applied(&self, revision: i64) -> io::Result<()> {
         for at in 0..self.members.len() {
             let name = &self.members[at].name;
@@ -245,10 +297,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Lowers alarms until there are none; how many there were at first.
+    /// Deactivates alarms until none is left. Returns the number of alarms that were active at first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if alarms are still active after 90 s.
     pub fn lower_alarms(&self) -> io::Result<usize> {
         let mut first = None;
-        self.wait("there are alarms still", || {
+        self.wait("alarms are still active", || {
             let count = self.leader().and_then(|at| {
                 let mut client = Client::open(self.members[at].place.client).ok()?;
                 let alarms = client.alarm(&pb::AlarmRequest::default()).ok()?.ok()?.alarms;
@@ -265,8 +321,14 @@ impl Cluster {
         Ok(first.unwrap_or(0))
     }
 
-    /// Asks the leader for a change of members until it is made: a cluster refuses while it is not sure of its own
-    /// health, which etcd is five seconds after any member was away.
+    /// Calls `attempt` with a client of the current leader until it returns `Some`.
+    ///
+    /// Membership changes need retries, because a cluster rejects them until it considers itself healthy. For
+    /// etcd, that takes five seconds after any member was disconnected.
+    ///
+    /// # Errors
+    ///
+    /// Fails with the message `what` if no attempt succeeds within 90 s.
     pub fn change<R>(&self, what: &str, mut ask: impl FnMut(&mut Client) -> Option<R>) -> io::Result<R> {
         let mut made = None;
         self.wait(what, || {
@@ -274,13 +336,20 @@ impl Cluster {
             made = through.and_then(|mut client| ask(&mut client));
             made.is_some()
         })?;
-        Ok(made.expect("waited for"))
+        Ok(made.expect("the wait succeeded, so there is a result"))
     }
 
-    /// Takes a member out; its process must end by itself. Its data is gone, its place is there for another one.
+    /// Removes a member from the cluster, waits for its process to exit on its own, and deletes its data
+    /// directory.
+    ///
+    /// The returned member can be passed to [`Cluster::add`] to reuse its name and addresses.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the removal or the exit takes more than 90 s, or if the data directory cannot be deleted.
     pub fn remove(&mut self, at: usize) -> io::Result<Member> {
         let url = self.members[at].peer_url();
-        // An answer may be lost after the change was made, so the list decides.
+        // A response can be lost after the change has taken effect, so check the member list first.
         self.change("a member was not removed", |client| {
             let list = list(client, true)?;
             let Some(member) = list.iter().find(|member| member.peer_ur_ls.contains(&url)) else {
@@ -294,7 +363,7 @@ impl Cluster {
         let member = &mut self.members[at];
         let ended = member.process.as_mut().map(|process| process.wait(WAIT_MAX)).transpose()?;
         if ended.is_some_and(|ended| ended.is_none()) {
-            let text = format!("{} was removed and did not end", member.name);
+            let text = format!("{} did not exit after it was removed", member.name);
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
         let member = self.members.remove(at);
@@ -302,13 +371,25 @@ impl Cluster {
         Ok(member)
     }
 
-    /// Adds a member, at the place of a removed one or at a new one, starts it with nothing, and waits until it serves.
+    /// Adds a voting member with an empty data directory, starts it, and waits until it is ready.
+    ///
+    /// The new member takes the name and addresses of `replaces` if given, and new ones otherwise.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member cannot be added or does not become ready.
     pub fn add(&mut self, place_of: Option<Member>) -> Result<(), StartError> {
         let at = self.admit(place_of, false)?;
         self.wait_ready(at)
     }
 
-    /// The same for a voter or a learner, without the wait. Where it is among the members.
+    /// Adds and launches a voter or a learner like [`Cluster::add`], but does not wait for it to become
+    /// ready. Returns its index.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the membership change does not reach all members in time, or if the process cannot be
+    /// spawned.
     pub fn admit(&mut self, place_of: Option<Member>, is_learner: bool) -> io::Result<usize> {
         let mut member = place_of.map_or_else(|| self.new_member(), Ok)?;
         let url = member.peer_url();
@@ -320,8 +401,9 @@ impl Cluster {
             }
             Some(())
         })?;
-        // The new one asks any of them who the members are, and ends if the answer is an old one.
-        self.wait("a new member is not known to all", || {
+        // The new member fetches the member list from an arbitrary peer and exits if that list is out of
+        // date.
+        self.wait("some members have not applied the addition of a member", || {
             self.members.iter().all(|old| {
                 let list =
                     Client::open(old.place.client).ok().and_then(|mut client| list(&mut client, false));
@@ -336,7 +418,11 @@ impl Cluster {
         Ok(at)
     }
 
-    /// Makes a learner a voter, as soon as it is far enough.
+    /// Promotes a learner to a voter, retrying until it has caught up with the leader.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the promotion has not succeeded within 90 s.
     pub fn promote(&self, at: usize) -> io::Result<()> {
         let url = self.members[at].peer_url();
         self.change("a learner was not promoted", |client| {
@@ -351,7 +437,7 @@ impl Cluster {
     }
 }
 
-/// All members; as this one knows them unless `linearizable`.
+/// Returns the member list. Unless `linearizable` is set, it is the contacted member's local view.
 fn list(client: &mut Client, linearizable: bool) -> Option<Vec<pb::Member>> {
     let request = pb::MemberListRequest { linearizable };
     let answer: pb::MemberListResponse =

@@ -1,43 +1,27 @@
-//! REWRITE: describe this module.
+//! Support code shared by the differential tests, the process tests and the benchmarks.
+//!
+//! - Servers: [`server`] runs one etcd-compatible program as a child process, and [`cluster`] runs several as
+//!   the members of one cluster. [`scratch`] provides temporary directories and free ports.
+//! - Networks: [`network`] assigns addresses to members and can partition them. [`relay`] is a TCP proxy that
+//!   delays or records traffic.
+//! - Clients: [`wire`] is a minimal HTTP/2 and gRPC client that can also send malformed input. [`client`] and
+//!   [`watch`] add typed calls on top of it, using the messages in [`proto`].
+//! - TLS: [`certificates`] issues test certificates, [`secure`] is an HTTPS client, and [`tunnel`] lets the
+//!   plaintext clients reach a TLS port.
+//! - Workloads: [`random`] is a seeded random number generator, and [`remote_clients`] keeps load generators
+//!   from competing with the server for CPU time.
 
-// Clients that would run on other machines.
-pub mod remote_clients;
-
-/// Certificates.
 pub mod certificates;
-
-/// Typed calls over it.
 pub mod client;
-
-/// Several members as processes.
 pub mod cluster;
-
-/// Where members listen.
 pub mod network;
-
-/// Messages of the etcd API.
 pub mod proto;
-
-/// Choices from a seed.
 pub mod random;
-
-/// A port that is far away from another one.
 pub mod relay;
-
-/// Directories and ports to work with.
+pub mod remote_clients;
 pub mod scratch;
-
-/// Pages under TLS.
 pub mod secure;
-
-/// A server process.
 pub mod server;
-
-/// A way through TLS for all others.
 pub mod tunnel;
-
-/// Watch streams over it.
 pub mod watch;
-
-/// HTTP/2 as evidence.
 pub mod wire;

@@ -1,9 +1,11 @@
-//! Where the members of a cluster listen: each in a network namespace of its own, all joined by a bridge, so that the
-//! way between any two can be cut in either direction. Whoever may not make namespaces gets ports of 127.0.0.1, which
-//! nothing can be cut between.
+//! Assigns addresses to cluster members and injects network faults between them.
 //!
-//! Everything is made inside a namespace that this program enters by starting itself anew (`enter`): the host's
-//! network is not touched, and nothing is left behind.
+//! With [`Network::Bridge`], each member runs in its own network namespace and all are connected by a bridge,
+//! so that traffic between any two members can be blocked in either direction. Without the privilege to
+//! create namespaces, members use ports on 127.0.0.1 and cannot be partitioned.
+//!
+//! The bridge is built inside a private namespace, which the test program enters by re-executing itself (see
+//! [`enter`]). The host's network is never changed, and nothing is left behind.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,56 +16,62 @@ use std::time::Duration;
 use crate::harness::relay::{self, Tape};
 use crate::harness::scratch::free_ports;
 
-/// Clients are this host of the bridge's network; member N is host N + 1.
+/// Host number of the bridge itself, from which clients connect. Member N has host number N + 1.
 const HUB: u8 = 254;
-/// Nobody on the bridge has this address, so what is sent to it is lost without a word.
+/// A MAC address that no interface on the bridge has. Packets sent to it are silently dropped.
 const NOBODY: &str = "02:00:00:00:00:fe";
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
-/// Becomes this program again, with `args`, in namespaces of its own for networks and mounts. Returns only to say why it
-/// could not.
+/// Re-executes this program with `args` in new network and mount namespaces.
+///
+/// This function returns only on failure, with the reason.
 pub fn enter(args: &[String]) -> io::Error {
     let this = match std::env::current_exe() {
         Ok(this) => this,
         Err(error) => return error,
     };
-    // Asked first: unshare says on standard error what it may not do, and ends.
+    // Try a harmless command first. After `exec`, a failure of `unshare` would end this process.
     match run("unshare", &["--net", "--mount", "ip", "link", "set", "lo", "up"]) {
         Ok(()) => Command::new("unshare").args(["--net", "--mount"]).arg(this).args(args).exec(),
         Err(error) => error,
     }
 }
 
-/// What joins the members.
+/// The network that connects the members of a cluster.
 #[derive(Clone, Debug)]
 pub enum Network {
-    /// The bridge; its members' places are namespaces.
+    /// One network namespace per member, connected by a bridge.
     Bridge,
-    /// 127.0.0.1.
+    /// Ports on 127.0.0.1.
     Loopback,
-    /// The same, but what members say to each other arrives so much later.
+    /// Ports on 127.0.0.1, with peer traffic delayed by this much in each direction.
     Apart(Duration),
-    /// The same, but what they say is kept.
+    /// Ports on 127.0.0.1, with the bytes that members send on their outgoing peer connections recorded.
     Overheard(Tape),
 }
 
-/// Where a member listens.
+/// The addresses of one member.
 #[derive(Clone, Debug)]
 pub struct Place {
     number: usize,
-    /// Where clients reach it.
+    /// The address that clients connect to.
     pub client: SocketAddr,
-    /// Where members do.
+    /// The advertised peer address, which other members connect to.
     pub peer: SocketAddr,
-    /// Where it listens for them: behind `peer` if something is in between.
+    /// The address at which the member listens for peers. It differs from `peer` if a relay is in between.
     pub listens: SocketAddr,
 }
 
 impl Network {
-    /// Makes the bridge. Only for a program that has [`enter`]ed.
+    /// Creates the bridge. The program must already run in the namespaces created by [`enter`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if a `mount` or `ip` command fails.
     pub fn bridge() -> io::Result<Network> {
-        // Names of namespaces are files there; here they are nobody else's.
+        // Named namespaces are files below /run. A private tmpfs keeps them apart from those of other
+        // programs.
         run("mount", &["-t", "tmpfs", "none", "/run"])?;
         run("ip", &["link", "set", "lo", "up"])?;
         run("ip", &["link", "add", "hub", "type", "bridge"])?;
@@ -72,12 +80,16 @@ impl Network {
         Ok(Network::Bridge)
     }
 
-    /// Whether ways can be cut.
+    /// Returns whether this network supports partitions.
     pub fn can_cut(&self) -> bool {
         matches!(self, Network::Bridge)
     }
 
-    /// A new place; `number` is no other one's.
+    /// Allocates the addresses of a new member. `number` must be unique within the cluster.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no ports are free, or if the relay or the namespace cannot be set up.
     pub fn place(&self, number: usize) -> io::Result<Place> {
         match self {
             Network::Loopback | Network::Apart(_) | Network::Overheard(_) => {
@@ -105,7 +117,7 @@ impl Network {
         }
     }
 
-    /// The words before a command line that is to run at `place`.
+    /// Returns the command prefix that runs a program in the member's network namespace, if it has one.
     pub fn launcher(&self, place: &Place) -> Vec<String> {
         match self {
             Network::Loopback | Network::Apart(_) | Network::Overheard(_) => Vec::new(),
@@ -113,19 +125,31 @@ impl Network {
         }
     }
 
-    /// From now on nothing that `from` sends reaches `to`. The other direction is another call.
+    /// Drops all packets that `from` sends to `to`. The opposite direction is not affected.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the `ip` command fails, as it does on any network other than [`Network::Bridge`].
     pub fn cut(&self, from: &Place, to: &Place) -> io::Result<()> {
         let to = to.peer.ip().to_string();
         let entry = ["neighbour", "replace", &to, "lladdr", NOBODY, "dev", "eth0", "nud", "permanent"];
         run("ip", &[&["-n", &space(from.number)], &entry[..]].concat())
     }
 
-    /// Ends the connections that `from` has made to `to`, if the kernel can.
+    /// Resets the connections that `from` has opened to the peer port of `to`, if the kernel supports that.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the `ss` command fails.
     pub fn reset(&self, from: &Place, to: &Place) -> io::Result<()> {
         run("ss", &["--net", &space(from.number), "--kill", "--tcp", "dst", &to.peer.to_string()])
     }
 
-    /// Undoes [`Network::cut`].
+    /// Restores the traffic that [`Network::cut`] blocked.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the `ip` command fails.
     pub fn join(&self, from: &Place, to: &Place) -> io::Result<()> {
         let to = to.peer.ip().to_string();
         run("ip", &["-n", &space(from.number), "neighbour", "delete", &to, "dev", "eth0"])
@@ -140,7 +164,12 @@ fn space(number: usize) -> String {
     format!("member{number}")
 }
 
-/// Runs a tool to its end. Errors: what it said.
+/// Runs `program` and waits for it to exit.
+///
+/// # Errors
+///
+/// Fails if the program cannot be started or exits with a failure. In the second case the error includes its
+/// standard error output.
 pub fn run(program: &str, args: &[&str]) -> io::Result<()> {
     let output = Command::new(program).args(args).output();
     let output = output.map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;

@@ -1,47 +1,67 @@
-//! A seeded generator of choices (SplitMix64, Steele, Lea and Flood 2014): same seed, same run, on every machine.
+//! A seeded random number generator for workloads.
+//!
+//! It uses SplitMix64 (Steele, Lea and Flood, 2014). A seed produces the same sequence on every machine, so a
+//! failed run can be repeated.
 
-/// The generator.
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+/// A deterministic random number generator. It is not suitable for cryptography.
 #[derive(Clone, Debug)]
-pub struct Random(u64);
+pub struct Random(SplitMix64);
 
 impl Random {
-    /// One that starts from `seed`.
+    /// Creates a generator whose initial state is `seed`.
     pub fn new(seed: u64) -> Random {
-        Random(seed)
+        Random(SplitMix64::from_seed(seed.to_le_bytes()))
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn bits(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut word = self.0;
-        word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        word ^ (word >> 31)
+        self.0.next_u64()
     }
 
-    /// A number in `0..bound`; `bound` is not 0. The bias of the fixed-point product is below 2^-32 here.
+    /// Returns a number in `0..bound`.
+    ///
+    /// The number is the high half of a 128-bit product. For bounds below 2^32, its bias is less than 2^-32.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert_ne!(bound, 0);
         ((u128::from(self.bits()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// A number in `low..=high`.
+    /// Returns a number in `low..=high`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `low` is greater than `high`.
     pub fn between(&mut self, low: i64, high: i64) -> i64 {
         assert!(low <= high, "{low} > {high}");
         low + self.below((high - low) as u64 + 1) as i64
     }
 
-    /// True in `percent` of 100 cases.
+    /// Returns true with a probability of `percent` / 100.
     pub fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// One of `choices`, which is not empty.
+    /// Returns a random element of `choices`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `choices` is empty.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
         &choices[self.below(choices.len() as u64) as usize]
     }
 
-    /// An index into `weights`, each as likely as its weight.
+    /// Returns an index into `weights`, with a probability proportional to the weight at that index.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the weights add up to 0.
     pub fn weighted(&mut self, weights: impl IntoIterator<Item = u64, IntoIter: Clone>) -> usize {
         let weights = weights.into_iter();
         let mut left = self.below(weights.clone().sum());
@@ -51,7 +71,7 @@ impl Random {
                 None => return index,
             }
         }
-        unreachable!("{left} beyond the sum of all weights")
+        unreachable!("the drawn number exceeds the sum of the weights by {left}")
     }
 }
 
@@ -59,8 +79,22 @@ impl Random {
 mod tests {
     use super::*;
 
+    /// Recorded seeds are only useful while these sequences stay the same.
     #[test]
-    fn choices_repeat_and_cover() {
+    fn seeds_produce_the_reference_splitmix64_sequence() {
+        let first_three = |seed| {
+            let mut random = Random::new(seed);
+            [random.bits(), random.bits(), random.bits()]
+        };
+        assert_eq!(first_three(0), [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4, 0x06c4_5d18_8009_454f]);
+        assert_eq!(
+            first_three(1_234_567),
+            [0x599e_d017_fb08_fc85, 0x2c73_f084_5854_0fa5, 0x883e_bce5_a3f2_7c77]
+        );
+    }
+
+    #[test]
+    fn same_seed_repeats_and_covers_the_whole_range() {
         let draw = || {
             let mut random = Random::new(7);
             (0..200).map(|_| random.between(-2, 2)).collect::<Vec<_>>()
@@ -72,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_are_respected() {
+    fn weighted_choice_follows_the_weights() {
         let mut random = Random::new(1);
         let mut counts = [0; 3];
         for _ in 0..10_000 {

@@ -1,5 +1,7 @@
-//! Distance: a port that leads to another one, where all that is said arrives later. Nothing is lost, and the order stays, as in
-//! one long cable. What callers say can be kept, to be said again.
+//! A TCP proxy that adds a fixed latency, to simulate distance between members.
+//!
+//! The proxy never loses or reorders bytes. It can also record what the connecting side sends, so that a test
+//! can replay it later.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -9,36 +11,41 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// All that callers have said. A clone is the same tape.
+/// A record of the bytes that the connecting side sent on each relayed connection. Clones share the record.
 #[derive(Clone, Debug, Default)]
 pub struct Tape(Arc<Mutex<Vec<Track>>>);
 
-/// Whom one connection called, and what it said.
+/// The destination of one relayed connection and the bytes that were sent to it.
 pub type Track = (SocketAddr, Vec<u8>);
 
 impl Tape {
-    /// All connections so far.
+    /// Returns all connections recorded so far, in the order in which they were opened.
     pub fn tracks(&self) -> Vec<Track> {
-        self.0.lock().expect("nobody panics with it").clone()
+        self.0.lock().expect("the lock should not be poisoned").clone()
     }
 
-    /// Begins a track, and gives what adds to it.
+    /// Starts recording a new connection and returns a function that appends bytes to it.
     fn record(&self, to: SocketAddr) -> impl Fn(&[u8]) + use<> {
-        let mut tracks = self.0.lock().expect("nobody panics with it");
+        let mut tracks = self.0.lock().expect("the lock should not be poisoned");
         let (tape, at) = (self.clone(), tracks.len());
         tracks.push((to, Vec::new()));
-        move |said| tape.0.lock().expect("nobody panics with it")[at].1.extend_from_slice(said)
+        move |said| tape.0.lock().expect("the lock should not be poisoned")[at].1.extend_from_slice(said)
     }
 }
 
-/// Takes connections at a port of 127.0.0.1 until the process ends, and carries them to `to`; each byte is `one_way` longer on
-/// its way, in both directions.
+/// Starts a proxy to `to` on a free port of 127.0.0.1 and returns the proxy's address.
+///
+/// Every byte is delayed by `one_way`, in both directions. The proxy runs until the process exits.
+///
+/// # Errors
+///
+/// Fails if no port can be bound.
 pub fn open(to: SocketAddr, one_way: Duration, tape: Option<Tape>) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let address = listener.local_addr()?;
     thread::spawn(move || {
         for near in listener.incoming().flatten() {
-            // Who is not there is seen by the caller: its connection ends.
+            // If the destination is unreachable, the client sees its connection close.
             let _ = join(near, to, one_way, tape.as_ref());
         }
     });
@@ -57,7 +64,7 @@ fn join(near: TcpStream, to: SocketAddr, one_way: Duration, tape: Option<&Tape>)
     Ok(())
 }
 
-/// What was said and when it arrives; nothing is the end.
+/// A chunk of bytes and the time at which to deliver it. An empty chunk marks the end of the stream.
 type Said = (Instant, Vec<u8>);
 
 fn hear(mut from: TcpStream, sent: &Sender<Said>, one_way: Duration, record: Option<impl Fn(&[u8])>) {
@@ -72,7 +79,7 @@ fn hear(mut from: TcpStream, sent: &Sender<Said>, one_way: Duration, record: Opt
 }
 
 fn say(mut to: TcpStream, arriving: &Receiver<Said>) {
-    // The kernel may let a thread sleep 50 us longer than it asked for: a tenth of the way.
+    // By default the kernel may oversleep by 50 us, which is a tenth of the delay that the tests use.
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
     for (arrives, said) in arriving {
         thread::sleep(arrives.saturating_duration_since(Instant::now()));
@@ -88,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_arrives_later() {
+    fn relay_delays_both_directions_and_records_the_request() {
         let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let one_way = Duration::from_millis(20);
         let (to, tape) = (server.local_addr().unwrap(), Tape::default());

@@ -1,4 +1,8 @@
-//! Clients that would run on other machines.
+//! Limits how much test clients interfere with the server that they measure.
+//!
+//! In production, clients run on other machines. In tests they share a few CPUs with the server, so a latency
+//! measurement would mostly reflect the kernel's scheduler. This module adjusts the priority, CPU affinity
+//! and CPU usage of client threads to approximate remote clients.
 
 use std::io;
 use std::process::Command;
@@ -9,24 +13,31 @@ use rustix::process::{Pid, nice};
 use rustix::thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity};
 use rustix::time::{ClockId, clock_gettime};
 
-/// From here on this thread, and all that it begins, have the processor only while nobody else wants it: what is measured
-/// beside them is the server, and not how this machine shares itself. A hundred threads of the lowest priority would still
-/// take more than half of a processor; and a hundred of these take a quarter, for up to 4 ms at a time.
+/// Lets this thread, and the threads that it later spawns, run only when a CPU is otherwise idle.
+///
+/// It uses `SCHED_IDLE` and falls back to nice level 19. A hundred threads at nice 19 still take more than
+/// half of a CPU, whereas a hundred `SCHED_IDLE` threads take a quarter, for up to 4 ms at a time.
 pub fn work_elsewhere() {
     if !schedule("--idle", 0) {
-        // An error means that it has the lowest already.
+        // An error means that the thread already has the lowest priority.
         let _ = nice(19);
     }
 }
 
-/// Does `work`, which measures, on a thread that has the processor as soon as an answer is there. Not allowed to everybody: then it
-/// waits its turn, and that counts as the server's time.
+/// Runs `work` on a new `SCHED_FIFO` thread, so that it observes responses as soon as they arrive.
+///
+/// Real-time scheduling requires privileges. Without them the thread has normal priority, and its scheduling
+/// delay is counted as server latency.
+///
+/// # Panics
+///
+/// Panics if `work` panics.
 pub fn hearing_at_once<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let measuring = || {
         schedule("--fifo", 1);
         work()
     };
-    thread::scope(|scope| scope.spawn(measuring).join().expect("who measures does not panic"))
+    thread::scope(|scope| scope.spawn(measuring).join().expect("the measuring thread panicked"))
 }
 
 fn schedule(policy: &str, priority: u8) -> bool {
@@ -35,14 +46,20 @@ fn schedule(policy: &str, priority: u8) -> bool {
     changed.is_ok_and(|output| output.status.success())
 }
 
-/// While it lives, this thread and all that it begins keep off the processor of a server that has chosen one.
+/// A guard that keeps this thread, and the threads that it spawns, off the CPUs to which a server is pinned.
+///
+/// Dropping the guard restores this thread's CPU affinity.
 #[derive(Debug)]
 pub struct Away {
     before: CpuSet,
 }
 
 impl Away {
-    /// From that of the `server` with this process id.
+    /// Avoids the CPUs of the process with ID `server`. Does nothing if that would leave no CPU.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the CPU affinity cannot be read or set.
     pub fn from(server: u32) -> io::Result<Away> {
         let (before, taken) = (sched_getaffinity(None)?, sched_getaffinity(Pid::from_raw(server as i32))?);
         let mut left = before;
@@ -56,13 +73,15 @@ impl Away {
 
 impl Drop for Away {
     fn drop(&mut self) {
-        // It was allowed a moment ago.
+        // This mask was valid when the guard was created, so the call is not expected to fail.
         let _ = sched_setaffinity(None, &self.before);
     }
 }
 
-/// Keeps a process to a share of a processor. Virtual machines have a quota of time, the emulation of their disks included, and
-/// stand still as a whole for up to 20 ms in each 100 when it is used up.
+/// Limits this process to a share of one CPU.
+///
+/// A virtual machine often has a CPU quota that includes the emulation of its disks. Once the quota is used
+/// up, the whole machine stalls for up to 20 ms in every 100 ms, which would distort latency measurements.
 #[derive(Clone, Copy, Debug)]
 pub struct Quota {
     begun: Instant,
@@ -70,16 +89,16 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// From now on.
+    /// Creates a limit of `percent` of one CPU, measured from now. `percent` must not be 0.
     pub fn new(percent: u32) -> Quota {
         Quota { begun: Instant::now(), percent }
     }
 
-    /// Waits until the process has had no more than its share.
+    /// Sleeps until the CPU time of this process is within its share of the elapsed time.
     pub fn wait(&self) {
         let used = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
         let ahead = (used * 100 / self.percent).saturating_sub(self.begun.elapsed());
-        // Each sleep costs time as well, and there may be a hundred threads.
+        // Skip short sleeps. Each sleep costs CPU time too, and a hundred threads may be calling this.
         if ahead > Duration::from_millis(1) {
             thread::sleep(ahead);
         }

@@ -1,4 +1,4 @@
-//! Directories and ports for one run: made on demand, gone when dropped.
+//! Temporary directories and free ports for tests.
 
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
@@ -10,7 +10,7 @@ use std::process;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A directory of its own, removed when dropped unless [`Scratch::keep`] was called.
+/// A temporary directory that is deleted on drop, unless [`Scratch::keep`] was called.
 #[derive(Debug)]
 pub struct Scratch {
     path: PathBuf,
@@ -18,7 +18,11 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Makes a new directory below [`scratch_root`]; `name` helps whoever finds it.
+    /// Creates a unique directory below [`scratch_root`] whose name starts with `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be created.
     pub fn new(name: &str) -> io::Result<Scratch> {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -27,12 +31,12 @@ impl Scratch {
         Ok(Scratch { path, kept: false })
     }
 
-    /// Where it is.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Leaves the directory behind, as evidence.
+    /// Keeps the directory after drop, so that a failure can be investigated, and returns its path.
     pub fn keep(&mut self) -> &Path {
         self.kept = true;
         &self.path
@@ -42,13 +46,15 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         if !self.kept {
-            // Best effort: what stays is below `target/` and named after this process.
+            // Errors are ignored. A leftover directory is harmless, and its name contains the process ID.
             let _ = fs::remove_dir_all(&self.path);
         }
     }
 }
 
-/// `KONTIKI_TEST_DIR`, or `target/tmp`: a real disk, where /tmp is often memory and refuses direct IO.
+/// Returns the parent of all temporary directories: `KONTIKI_TEST_DIR` if set, and `target/tmp` otherwise.
+///
+/// `/tmp` is not used, because it is often a memory file system that does not support direct I/O.
 pub fn scratch_root() -> PathBuf {
     match std::env::var_os("KONTIKI_TEST_DIR") {
         Some(dir) => PathBuf::from(dir),
@@ -56,15 +62,21 @@ pub fn scratch_root() -> PathBuf {
     }
 }
 
-/// The root of this repository.
+/// Returns the root directory of this repository.
 pub fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ is inside the workspace").to_path_buf()
 }
 
-/// `N` ports of 127.0.0.1 that were free a moment ago. Another process may still take one first, so whoever
-/// listens on them must be ready to ask again.
+/// Returns `N` ports on 127.0.0.1 that are currently free.
+///
+/// Another process may take a port before the caller binds it, so the caller must be prepared to retry.
+///
+/// # Errors
+///
+/// Fails if fewer than `N` ports between 10000 and 19999 are free.
 pub fn free_ports<const N: usize>() -> io::Result<[u16; N]> {
-    // In turn, so that none is given twice; from anywhere on, so that other processes are elsewhere.
+    // Ports are tried in sequence, so that this process does not get the same port twice. The starting point
+    // is random, so that concurrent test processes rarely collide.
     static NEXT: LazyLock<AtomicU32> =
         LazyLock::new(|| AtomicU32::new(RandomState::new().hash_one(()) as u32));
     let next = |_| PORTS.start + (NEXT.fetch_add(1, Ordering::Relaxed) % PORTS.len() as u32) as u16;
@@ -73,7 +85,8 @@ pub fn free_ports<const N: usize>() -> io::Result<[u16; N]> {
     ports.try_into().map_err(|_| io::Error::other(format!("fewer than {N} of the ports {PORTS:?} are free")))
 }
 
-/// Below those that the kernel gives to whoever connects, which would take one while its server is down.
+/// The ports used by tests. They are below the kernel's ephemeral range, because an outgoing connection could
+/// otherwise take the port of a server that is being restarted.
 const PORTS: Range<u16> = 10_000..20_000;
 
 #[cfg(test)]
@@ -81,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scratch_directory_goes_with_its_owner() {
+    fn scratch_directory_is_deleted_on_drop() {
         let scratch = Scratch::new("scratch").unwrap();
         let path = scratch.path().to_path_buf();
         fs::write(path.join("file"), b"x").unwrap();
@@ -90,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_differ_also_from_call_to_call() {
+    fn free_ports_are_unique_across_calls() {
         let ports: std::collections::BTreeSet<u16> =
             (0..200).flat_map(|_| free_ports::<3>().unwrap()).collect();
         assert_eq!(ports.len(), 600);

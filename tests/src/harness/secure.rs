@@ -1,4 +1,4 @@
-//! Connections under TLS, for those who ask for pages over HTTP/1.1.
+//! A minimal HTTP/1.1 client over TLS.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -9,15 +9,19 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use socket2::{Domain, Socket, Type};
 
-/// No answer for this long is an answer.
-const ANSWER_MAX: Duration = Duration::from_secs(15);
+/// Timeout for connecting, reading and writing. It only detects hangs.
+const ANSWER_MAX: Duration = Duration::from_secs(30);
 
-/// One connection.
+/// One HTTP/1.1 connection over TLS.
 pub struct Secure<S: Read + Write = TcpStream> {
     stream: BufReader<StreamOwned<ClientConnection, S>>,
 }
 
-/// Connects from an address of this host's own, so that the server can tell callers apart.
+/// Connects to `server` from the local address `source`, so that a test can appear as several client hosts.
+///
+/// # Errors
+///
+/// Fails if `source` cannot be bound or the connection cannot be established.
 pub fn connect_from(source: IpAddr, server: SocketAddr) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     socket.bind(&SocketAddr::new(source, 0).into())?;
@@ -30,16 +34,27 @@ pub fn connect_from(source: IpAddr, server: SocketAddr) -> io::Result<TcpStream>
 }
 
 impl Secure {
-    /// Connects, and does the handshake.
+    /// Connects to `server` from 127.0.0.1 and performs the TLS handshake.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection or the handshake fails.
     pub fn open(server: SocketAddr, config: &Arc<ClientConfig>) -> io::Result<Secure> {
         Secure::over(connect_from([127, 0, 0, 1].into(), server)?, config)
     }
 }
 
 impl<S: Read + Write> Secure<S> {
-    /// Does the handshake on a stream. Whether the server takes our certificate is seen by the first answer only.
+    /// Performs the TLS handshake on `stream`, with the server name `localhost`.
+    ///
+    /// The client may finish its handshake before the server has verified the client certificate, so a
+    /// rejected certificate may only show as a failure of the first request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the handshake fails.
     pub fn over(mut stream: S, config: &Arc<ClientConfig>) -> io::Result<Secure<S>> {
-        let name = ServerName::try_from("localhost").expect("it is a name");
+        let name = ServerName::try_from("localhost").expect("localhost is a valid server name");
         let mut session = ClientConnection::new(Arc::clone(config), name).map_err(io::Error::other)?;
         while session.is_handshaking() {
             session.complete_io(&mut stream)?;
@@ -47,13 +62,17 @@ impl<S: Read + Write> Secure<S> {
         Ok(Secure { stream: BufReader::new(StreamOwned::new(session, stream)) })
     }
 
-    /// The protocol that the server chose, if it chose one.
+    /// Returns the protocol that the server selected through ALPN, if any.
     pub fn protocol(&self) -> Option<String> {
         let protocol = self.stream.get_ref().conn.alpn_protocol()?;
         Some(String::from_utf8_lossy(protocol).into_owned())
     }
 
-    /// Asks for a page; its status and body. The connection stays open.
+    /// Sends a GET request and returns the status code and the body. The connection stays open.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O or TLS error, or if the response has no status code or no `Content-Length`.
     pub fn get(&mut self, path: &str) -> io::Result<(u16, String)> {
         write!(self.stream.get_mut(), "GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
         self.stream.get_mut().flush()?;

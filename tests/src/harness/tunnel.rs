@@ -1,4 +1,5 @@
-//! A plain port that leads through TLS, so that every client here can speak to a secure one.
+//! A proxy from a plaintext port to a TLS port, which lets the harness's plaintext clients reach a TLS
+//! server.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -9,15 +10,19 @@ use std::time::Duration;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
-/// Pause while neither side has anything to say.
+/// Time to sleep when no bytes can be moved in either direction.
 const IDLE: Duration = Duration::from_micros(100);
 
-/// The plain port. It takes connections until the process ends, and each ends with its own.
+/// A running proxy. It opens one TLS connection per accepted connection and runs until the process exits.
 #[derive(Debug)]
 pub struct Tunnel(SocketAddr);
 
 impl Tunnel {
-    /// Leads to `server`, greeting it by `config`.
+    /// Starts a proxy to `server` that uses `config` for its TLS handshakes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no local port can be bound.
     pub fn open(server: SocketAddr, config: &Arc<ClientConfig>) -> io::Result<Tunnel> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr()?;
@@ -25,14 +30,14 @@ impl Tunnel {
         thread::spawn(move || {
             for plain in listener.incoming().flatten() {
                 let config = Arc::clone(&config);
-                // What goes wrong is seen by the client: its connection ends.
+                // The client sees any error as its connection closing.
                 thread::spawn(move || carry(plain, server, config));
             }
         });
         Ok(Tunnel(address))
     }
 
-    /// Where clients connect.
+    /// Returns the plaintext address that clients connect to.
     pub fn address(&self) -> SocketAddr {
         self.0
     }
@@ -40,7 +45,7 @@ impl Tunnel {
 
 fn carry(mut plain: TcpStream, server: SocketAddr, config: Arc<ClientConfig>) -> io::Result<()> {
     let mut secure = TcpStream::connect(server)?;
-    let name = ServerName::try_from("localhost").expect("it is a name");
+    let name = ServerName::try_from("localhost").expect("localhost is a valid server name");
     let mut session = ClientConnection::new(config, name).map_err(io::Error::other)?;
     for socket in [&plain, &secure] {
         socket.set_nodelay(true)?;
@@ -49,7 +54,7 @@ fn carry(mut plain: TcpStream, server: SocketAddr, config: Arc<ClientConfig>) ->
     let (mut buffer, mut received) = (vec![0; 16 << 10], Vec::new());
     loop {
         let mut moved = 0;
-        // What the client says, while the server takes it.
+        // Forward from the client to the server. Read more only when the previous bytes have been sent.
         if !session.is_handshaking()
             && !session.wants_write()
             && let Some(len) = now(plain.read(&mut buffer))?
@@ -65,7 +70,7 @@ fn carry(mut plain: TcpStream, server: SocketAddr, config: Arc<ClientConfig>) ->
         while session.wants_write() && now(session.write_tls(&mut secure))?.is_some() {
             moved += 1;
         }
-        // What the server says, while the client takes it.
+        // Forward from the server to the client. Read more only when the previous bytes have been delivered.
         if received.is_empty()
             && let Some(len) = now(session.read_tls(&mut secure))?
         {
@@ -88,7 +93,7 @@ fn carry(mut plain: TcpStream, server: SocketAddr, config: Arc<ClientConfig>) ->
     }
 }
 
-/// None if it would have to wait.
+/// Converts a `WouldBlock` error into `None`.
 fn now<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
     match outcome {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),

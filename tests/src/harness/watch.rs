@@ -1,4 +1,4 @@
-//! A Watch stream from the client's side.
+//! The client side of a `Watch` stream.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::wire::{Answer, Conn, StreamId};
 use pb::watch_request::RequestUnion;
 
-/// One stream on a connection of its own.
+/// One watch stream on its own connection.
 #[derive(Debug)]
 pub struct Watch {
     conn: Conn,
@@ -18,61 +18,94 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Connects and opens the stream.
+    /// Connects to `address` and opens the stream.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection cannot be established.
     pub fn open(address: SocketAddr) -> io::Result<Watch> {
         let mut conn = Conn::open(address)?;
         let stream = conn.open_stream("/etcdserverpb.Watch/Watch")?;
         Ok(Watch { conn, stream })
     }
 
-    /// Sends a request.
+    /// Sends a request on the stream.
+    ///
+    /// # Errors
+    ///
+    /// Fails if writing to the connection fails.
     pub fn say(&mut self, request: &pb::WatchRequest) -> io::Result<()> {
         self.conn.say(self.stream, &request.encode_to_vec())
     }
 
-    /// Asks for a watcher.
+    /// Sends a request to create a watcher, without waiting for the response.
+    ///
+    /// # Errors
+    ///
+    /// Fails if writing to the connection fails.
     pub fn create(&mut self, create: pb::WatchCreateRequest) -> io::Result<()> {
         self.say(&pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
     }
 
-    /// Sends bytes that need not be a request.
+    /// Sends arbitrary bytes as one gRPC message.
+    ///
+    /// # Errors
+    ///
+    /// Fails if writing to the connection fails.
     pub fn say_bytes(&mut self, message: &[u8]) -> io::Result<()> {
         self.conn.say(self.stream, message)
     }
 
-    /// Says that no request follows.
+    /// Closes the sending side of the stream. Responses can still be received.
+    ///
+    /// # Errors
+    ///
+    /// Fails if writing to the connection fails.
     pub fn half_close(&mut self) -> io::Result<()> {
         self.conn.half_close(self.stream)
     }
 
-    /// The next response as bytes, if one comes in time.
+    /// Returns the next response without decoding it, or `None` if the stream has ended or no response
+    /// arrives within `limit`.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O or HTTP/2 error.
     pub fn hear_bytes(&mut self, limit: Duration) -> io::Result<Option<Vec<u8>>> {
         self.conn.hear(self.stream, limit)
     }
 
-    /// The next response, if one comes in time.
+    /// Returns the next response, or `None` if the stream has ended or no response arrives within `limit`.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O or HTTP/2 error, or if the response cannot be decoded.
     pub fn hear(&mut self, limit: Duration) -> io::Result<Option<pb::WatchResponse>> {
         let bytes = self.hear_bytes(limit)?;
         bytes.map(|bytes| pb::WatchResponse::decode(&bytes[..]).map_err(io::Error::other)).transpose()
     }
 
-    /// Whether the server ended the stream; then nothing more is heard.
+    /// Returns whether the server has ended the stream.
     pub fn has_ended(&self) -> bool {
         self.conn.has_ended(self.stream)
     }
 
-    /// How the server ended the stream; waits for that.
+    /// Waits for the server to end the stream, and returns its headers, trailers and the way it ended.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O or HTTP/2 error, including a read timeout.
     pub fn end(mut self) -> io::Result<Answer> {
         self.conn.finish(self.stream)
     }
 }
 
-/// A watcher of one key.
+/// Returns a request to watch a single key.
 pub fn watch_key(key: impl Into<Vec<u8>>) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: key.into().into(), ..Default::default() }
 }
 
-/// A watcher of `[key, end)`.
+/// Returns a request to watch the keys in `[key, end)`.
 pub fn watch_range(key: impl Into<Vec<u8>>, end: impl Into<Vec<u8>>) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { range_end: end.into().into(), ..watch_key(key) }
 }

@@ -1,4 +1,7 @@
-//! First starts of members: how they find each other, who is turned away, and what becomes of one whose cluster is lost.
+//! Checks how new members bootstrap a cluster, and that a member exits when it must not join one.
+//!
+//! The scenarios cover v3 discovery, peers on Unix sockets, a member that has lost its data,
+//! `--force-new-cluster`, and an attempt to mix Kontiki and etcd members.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,15 +16,19 @@ use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::scratch::{Scratch, free_ports};
 use crate::harness::server::{Binary, READY, START_MAX, Server, Site};
 
-use super::{Failure, Verdict, answered, ensure};
+use super::{Failure, HANG_TIMEOUT, Verdict, answered, ensure};
 
-/// Someone who must refuse to start does so within this: it may ask others first.
-const REFUSED_WITHIN: Duration = Duration::from_secs(20);
+/// The maximum wait for a rejected member to exit or log its error. It may contact its peers first.
+const REFUSED_WITHIN: Duration = HANG_TIMEOUT;
 
-/// How often a race at the first start is run.
+/// The number of fresh starts used to provoke the race between startup and the first client.
 const FIRST_STARTS: usize = 10;
 
-/// Runs all; etcd takes part if it is built.
+/// Runs every bootstrap scenario. The mixed-cluster scenario is skipped if etcd has not been built.
+///
+/// # Errors
+///
+/// Returns the failure of the first scenario that does not pass.
 pub fn run(binary: &Binary) -> Verdict {
     the_first_client_finds_the_members_urls(binary)?;
     at_a_registry(binary)?;
@@ -30,17 +37,17 @@ pub fn run(binary: &Binary) -> Verdict {
     let strangers = match Binary::etcd() {
         Ok(etcd) => {
             beside_etcd(binary, &etcd)?;
-            "etcd and Kontiki refused each other"
+            "etcd and Kontiki members rejected each other"
         }
-        Err(_) => "etcd is not built and took no part",
+        Err(_) => "the mixed-cluster scenario was skipped because etcd is not built",
     };
     Ok(format!(
-        "two members met at a registry and a third found it full; two spoke by unix sockets; who lost its data could not \
-         found again; one of three went on alone; {strangers}"
+        "discovery, Unix socket peers, restart after data loss and --force-new-cluster work; \
+         {strangers}"
     ))
 }
 
-/// Flags of a member at `site`, without word of the others.
+/// Returns the flags for a member called `name` at `site`, without the default `--initial-cluster`.
 fn flags_of(site: &Site, name: &str, more: &[&str]) -> Vec<String> {
     let place =
         site.flags().into_iter().filter(|flag| !flag.starts_with("--name") && !flag.contains("cluster="));
@@ -48,40 +55,47 @@ fn flags_of(site: &Site, name: &str, more: &[&str]) -> Vec<String> {
 }
 
 fn launch(binary: &Binary, name: &str, more: &[&str]) -> Result<Server, Failure> {
-    let site = Site::new("founding")?;
+    let site = Site::new("bootstrap")?;
     let flags =
         flags_of(&site, name, more).into_iter().chain(binary.flags.iter().cloned()).collect::<Vec<_>>();
     Ok(Server::launch_alone(binary, site, &flags)?)
 }
 
-/// Waits for the end of a server that must not serve; its last word must contain `why`.
+/// Checks that `server` exits and that its log contains `reason`.
 fn must_refuse(mut server: Server, why: &str) -> Result<(), Failure> {
     let deadline = Instant::now() + REFUSED_WITHIN;
     while server.is_running() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(20));
     }
-    // Its last line may still be in the pipe.
+    // The last log line may still be in the pipe.
     ensure(!server.is_running() && server.wait_for_line(why, REFUSED_WITHIN), || {
-        format!("a server should have ended with {why:?}: {:?}", server.log())
+        format!("the server should have exited with {why:?}; log: {:?}", server.log())
     })
 }
 
-/// Whoever waits at the port before the member is ready must not be told that it has no endpoint. That was a race.
+/// Checks that `MemberList` reports the member's client URLs even to a client that connects before the member
+/// is ready.
 fn the_first_client_finds_the_members_urls(binary: &Binary) -> Result<(), Failure> {
     for _ in 0..FIRST_STARTS {
-        let (server, begun) = (Server::launch(binary, Site::new("founding")?, &[])?, Instant::now());
+        let (server, begun) = (Server::launch(binary, Site::new("bootstrap")?, &[])?, Instant::now());
         while TcpStream::connect(server.client()).is_err() {
-            ensure(begun.elapsed() < START_MAX, || format!("it does not listen: {:?}", server.log()))?;
+            ensure(begun.elapsed() < START_MAX, || {
+                format!("the server is not listening; log: {:?}", server.log())
+            })?;
             std::thread::sleep(Duration::from_millis(1));
         }
         let members = members_of(server.client())?;
-        ensure(!members[0].client_ur_ls.is_empty(), || format!("not published yet: {members:?}"))?;
+        ensure(!members[0].client_ur_ls.is_empty(), || {
+            format!("client URLs are not published yet: {members:?}")
+        })?;
     }
     Ok(())
 }
 
-/// Members that know nobody meet at an etcd, which is one of ours here. One of them comes by TLS, with a certificate; who
-/// trusts another authority does not get in.
+/// Checks v3 discovery, with the server under test acting as the discovery service.
+///
+/// One member registers in plain text and one over TLS with a client certificate. A member that trusts a
+/// different CA must fail to connect, and a third member must find the cluster full.
 fn at_a_registry(binary: &Binary) -> Result<(), Failure> {
     let (mut site, [port], authority) = (Site::new("registry")?, free_ports()?, Authority::new("ours"));
     let dir = site.scratch().path().to_owned();
@@ -112,15 +126,18 @@ fn at_a_registry(binary: &Binary) -> Result<(), Failure> {
         launch(binary, name, &flags)
     };
     let wary = securely("wary", others)?;
-    ensure(wary.wait_for_line("certificate", START_MAX), || format!("it trusts anybody: {:?}", wary.log()))?;
+    ensure(wary.wait_for_line("certificate", START_MAX), || {
+        format!("no certificate error in the log: {:?}", wary.log())
+    })?;
     must_be_one_cluster(&[launch(binary, "a", &plain)?, securely("b", ours)?])?;
     must_refuse(launch(binary, "c", &plain)?, "discovery: cluster is full")
 }
 
-/// Peer URLs may be names in the file system.
+/// Checks that two members can form a cluster with Unix sockets as peer URLs.
 fn by_unix_sockets(binary: &Binary) -> Result<(), Failure> {
     let scratch = Scratch::new("sockets")?;
-    // What is advertised must look like a host and a port, as in etcd, and is a name in the working directory.
+    // As in etcd, an advertised URL must have the form `host:port`. That text is used as a file name relative
+    // to the working directory.
     let launcher = ["env", "-C", &scratch.path().display().to_string()].map(str::to_owned).to_vec();
     let binary = &Binary { launcher, path: binary.path.canonicalize()?, ..binary.clone() };
     let member = |name, number| {
@@ -136,26 +153,31 @@ fn by_unix_sockets(binary: &Binary) -> Result<(), Failure> {
 
 fn must_be_one_cluster(members: &[Server; 2]) -> Result<(), Failure> {
     for member in members {
-        ensure(member.wait_for_line(READY, START_MAX), || format!("not ready: {:?}", member.log()))?;
+        ensure(member.wait_for_line(READY, START_MAX), || {
+            format!("member is not ready: {:?}", member.log())
+        })?;
     }
     put(members[0].client(), "written", "at a")?;
-    ensure(value_of(members[1].client(), "written")? == Some("at a".into()), || "b does not know it".into())
+    ensure(value_of(members[1].client(), "written")? == Some("at a".into()), || {
+        "member b cannot read the key written through member a".into()
+    })
 }
 
-/// Who lost its data cannot found the cluster again; who lost the others can go on alone.
+/// Checks that a member that has lost its data cannot bootstrap the cluster again, and that the last
+/// surviving member can restart with `--force-new-cluster`.
 fn again_and_alone(binary: &Binary) -> Result<(), Failure> {
-    let scratch = Scratch::new("founding")?;
+    let scratch = Scratch::new("bootstrap")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
     let clients = cluster.clients();
     put(clients[0], "written", "by three")?;
     cluster.kill(2)?;
     std::fs::remove_dir_all(cluster.members()[2].dir().join("data"))?;
     cluster.launch(2)?;
-    let process = cluster.members()[2].process().expect("it was launched");
+    let process = cluster.members()[2].process().expect("the member was just launched");
     let ended = process.wait(REFUSED_WITHIN)?;
     let log = process.lines();
     ensure(ended.is_some() && log.iter().any(|line| line.contains("has already been bootstrapped")), || {
-        format!("a founder without its data should not have started: {log:?}")
+        format!("an initial member that lost its data should have exited; log: {log:?}")
     })?;
     cluster.kill(1)?;
     cluster.stop(0)?;
@@ -164,13 +186,16 @@ fn again_and_alone(binary: &Binary) -> Result<(), Failure> {
     cluster.use_binary(alone);
     cluster.launch(0)?;
     cluster.wait_ready(0)?;
-    ensure(value_of(clients[0], "written")? == Some("by three".into()), || "its data is gone".into())?;
+    ensure(value_of(clients[0], "written")? == Some("by three".into()), || {
+        "--force-new-cluster lost a key".into()
+    })?;
     let members = members_of(clients[0])?;
-    ensure(members.len() == 1, || format!("it is not alone: {members:?}"))?;
+    ensure(members.len() == 1, || format!("expected exactly one member: {members:?}"))?;
     put(clients[0], "written", "by one")
 }
 
-/// Neither belongs to a cluster of the other's kind, and both say why.
+/// Checks that Kontiki does not join an etcd cluster and etcd does not join a Kontiki cluster, and that each
+/// logs the reason.
 fn beside_etcd(binary: &Binary, etcd: &Binary) -> Result<(), Failure> {
     let theirs = Server::start(etcd, &[])?;
     for state in ["new", "existing"] {
@@ -180,15 +205,15 @@ fn beside_etcd(binary: &Binary, etcd: &Binary) -> Result<(), Failure> {
     let ours = Server::start(binary, &[])?;
     let members = page(ours.site().peer(), "/members")?;
     let is_list = members.contains("X-Etcd-Cluster-Id: ") && members.contains(r#""peerURLs":["http://"#);
-    ensure(is_list, || format!("/members of the peer port: {members}"))?;
+    ensure(is_list, || format!("unexpected /members response on the peer port: {members}"))?;
     let guest = launch_beside(etcd, &ours, "new")?;
     let told = guest.wait_for_line("due to server version incompatibility", REFUSED_WITHIN);
-    ensure(told, || format!("an etcd was not told why: {:?}", guest.log()))
+    ensure(told, || format!("etcd did not log a version incompatibility: {:?}", guest.log()))
 }
 
-/// Launches a server that believes `other` to be the second member of its cluster.
+/// Launches a server whose `--initial-cluster` lists `other` and itself.
 fn launch_beside(binary: &Binary, other: &Server, state: &str) -> Result<Server, Failure> {
-    let site = Site::new("founding")?;
+    let site = Site::new("bootstrap")?;
     let both = format!("--initial-cluster=m0=http://{},b=http://{}", other.site().peer(), site.peer());
     let state = format!("--initial-cluster-state={state}");
     let flags = flags_of(&site, "b", &[&both, &state]);
@@ -212,11 +237,11 @@ fn page(address: SocketAddr, path: &str) -> Result<String, Failure> {
 
 fn put(address: SocketAddr, key: &str, value: &str) -> Result<(), Failure> {
     let answer = Client::open(address)?.put(key.as_bytes(), value.as_bytes())?;
-    answer.map(drop).map_err(|status| Failure::Wrong(format!("{key} cannot be put: {status:?}")))
+    answer.map(drop).map_err(|status| Failure::Wrong(format!("put of {key} failed: {status:?}")))
 }
 
 fn value_of(address: SocketAddr, key: &str) -> Result<Option<String>, Failure> {
     let answer = Client::open(address)?.range(&get(key))?;
-    let answer = answer.map_err(|status| Failure::Wrong(format!("{key} cannot be read: {status:?}")))?;
+    let answer = answer.map_err(|status| Failure::Wrong(format!("get of {key} failed: {status:?}")))?;
     Ok(answer.kvs.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
 }

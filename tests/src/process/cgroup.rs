@@ -1,7 +1,8 @@
-//! A server that may have much less memory than its data takes: loaded, started again, read at random and from end to end.
+//! Checks that the server can serve a data set four times as large as its memory limit.
 //!
-//! The limit is that of a control group, which counts page cache too, as it is in a container. The server must not be
-//! killed for it, and every answer must be right.
+//! The server runs in a cgroup, whose limit includes the page cache, as in a container. The check loads the
+//! data, restarts the server, reads random keys, and lists all keys in pages. Every response must be correct,
+//! and the OOM killer must not kill the server.
 
 use std::net::SocketAddr;
 
@@ -16,15 +17,15 @@ use super::memory::{MemoryGroup, resident_bytes};
 use super::{Failure, Verdict, ensure};
 
 const VALUE_LEN: usize = 32 << 10;
-/// Puts under way at once.
+/// The number of puts in flight at a time.
 const DEPTH: usize = 32;
 const GETS: u64 = 3000;
-/// Objects of a page.
+/// The number of keys in one page of the list.
 const PAGE: i64 = 500;
 const PREFIX: &str = "cgroup/";
 const PREFIX_END: &str = "cgroup0";
 
-/// How much data under which limit.
+/// The memory limit and the total size of the values.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
     limit_bytes: u64,
@@ -32,13 +33,17 @@ pub struct Size {
 }
 
 impl Size {
-    /// In CI.
+    /// 512 MiB of values under a limit of 128 MiB.
     pub const SHORT: Size = Size { limit_bytes: 128 << 20, data_bytes: 512 << 20 };
-    /// A usual limit of a container, and four times as much.
+    /// 4 GiB of values under a limit of 1 GiB, which is typical for a container.
     pub const LONG: Size = Size { limit_bytes: 1 << 30, data_bytes: 4 << 30 };
 }
 
-/// Loads, restarts and reads; where no group can be made it says so and does nothing.
+/// Runs the check. If no cgroup can be created, it passes with a summary that says why it was skipped.
+///
+/// # Errors
+///
+/// Fails if the server exits or is killed, or if a response is wrong.
 pub fn run(binary: &Binary, size: Size) -> Verdict {
     let group = match MemoryGroup::new(size.limit_bytes) {
         Ok(group) => group,
@@ -56,9 +61,9 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
     let listed = alive(&mut server, &group, "a paged list", checked)?;
     let mib = |bytes: u64| bytes >> 20;
     Ok(format!(
-        "{} MiB of values under a limit of {} MiB: loaded, started again, {GETS} gets and a list of {objects} objects in \
-         pages, all right; resident {} MiB after loading, {} after the gets, {} after the list; the group had {} MiB at \
-         most, page cache included",
+        "{} MiB of values under a limit of {} MiB: load, restart, {GETS} gets and a paged list of \
+         {objects} objects were correct; resident size {} MiB after the load, {} after the gets, {} after \
+         the list; cgroup peak {} MiB including page cache",
         mib(size.data_bytes),
         mib(size.limit_bytes),
         mib(loaded),
@@ -68,7 +73,10 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
     ))
 }
 
-/// The server is there and was not killed, whatever its client saw; how much memory it has.
+/// Returns the resident size of the server in bytes after a phase, or the reason the phase failed.
+///
+/// An OOM kill or an exit is reported in preference to the client's error in `checked`, because it is the
+/// cause.
 fn alive(
     server: &mut Server,
     group: &MemoryGroup,
@@ -76,8 +84,8 @@ fn alive(
     checked: Result<(), Failure>,
 ) -> Result<u64, Failure> {
     let kills = group.kills().unwrap_or(0);
-    ensure(kills == 0, || format!("{what}: killed for want of memory"))?;
-    ensure(server.is_running(), || format!("{what}: the server died"))?;
+    ensure(kills == 0, || format!("{what}: the server was killed by the OOM killer"))?;
+    ensure(server.is_running(), || format!("{what}: the server exited"))?;
     checked.map_err(|failure| Failure::Wrong(format!("{what}: {failure}")))?;
     resident_bytes(server.id())
 }
@@ -86,7 +94,7 @@ fn key(number: u64) -> Vec<u8> {
     format!("{PREFIX}{number:08}").into_bytes()
 }
 
-/// No two values are alike, nor parts of them.
+/// Returns a pseudo-random value for key `number`, so that no two values or parts of values are equal.
 fn value(number: u64) -> Vec<u8> {
     let mut random = Random::new(number);
     (0..VALUE_LEN / 8).flat_map(|_| random.bits().to_le_bytes()).collect()
@@ -119,12 +127,14 @@ fn random_gets(address: SocketAddr, objects: u64) -> Result<(), Failure> {
         let answer = answer.map_err(|status| Failure::Wrong(format!("get: {status:?}")))?;
         let right =
             matches!(&answer.kvs[..], [pair] if pair.key == key(number) && pair.value == value(number));
-        ensure(right, || format!("object {number}: {} pairs, or other bytes", answer.kvs.len()))?;
+        ensure(right, || {
+            format!("wrong key or value for object {number} ({} pairs returned)", answer.kvs.len())
+        })?;
     }
     Ok(())
 }
 
-/// Lists everything at the revision of the first page, as Kubernetes does.
+/// Lists all keys in pages at the revision of the first page, as Kubernetes does.
 fn paged_list(address: SocketAddr, objects: u64) -> Result<(), Failure> {
     let mut client = Client::open(address)?;
     let (mut next, mut revision, mut from) = (0, 0, PREFIX.as_bytes().to_vec());
@@ -140,7 +150,7 @@ fn paged_list(address: SocketAddr, objects: u64) -> Result<(), Failure> {
         revision = page.header.map_or(0, |header| header.revision);
         for pair in &page.kvs {
             let right = pair.key == key(next) && pair.value == value(next);
-            ensure(right, || format!("object {next} is {:?}, or has other bytes", pair.key))?;
+            ensure(right, || format!("wrong key or value for object {next}: got key {:?}", pair.key))?;
             next += 1;
         }
         match page.kvs.last() {
@@ -148,5 +158,5 @@ fn paged_list(address: SocketAddr, objects: u64) -> Result<(), Failure> {
             _ => break,
         }
     }
-    ensure(next == objects, || format!("{next} of {objects} objects"))
+    ensure(next == objects, || format!("the list returned {next} of {objects} objects"))
 }

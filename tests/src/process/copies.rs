@@ -1,5 +1,6 @@
-//! `cp -r` of the data directory while the server writes to it: the copy opens, and every write acknowledged
-//! before the copy began is in it.
+//! Checks that a copy of the data directory, taken with `cp -r` under write load, is usable.
+//!
+//! A server must start on the copy, and must hold every write that was acknowledged before the copy began.
 
 use std::process::Command;
 use std::thread;
@@ -19,7 +20,11 @@ use super::{Failure, Verdict, answered, ensure};
 const CLIENTS: u64 = 2;
 const PAUSE_MS_MAX: u64 = 400;
 
-/// Takes `count` copies under load, one after the other, each from a load of its own.
+/// Takes and verifies `count` copies, each under a new load. `seed` chooses when each copy begins.
+///
+/// # Errors
+///
+/// Fails if a copy does not open, or if its contents differ from the original at the same revision.
 pub fn run(binary: &Binary, count: u64, seed: u64) -> Verdict {
     let mut random = Random::new(seed);
     let server = Server::start(binary, &[])?;
@@ -31,7 +36,7 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> Verdict {
         let copy = copy(&server)?;
         enter(&mut model, load.stop())?;
         open(binary, copy, &model, before)
-            .inspect_err(|_| println!("copies: copy {round} of seed {seed}"))?;
+            .inspect_err(|_| println!("copies: failed at copy {round} with seed {seed}"))?;
     }
     Ok(format!("{count} copies opened, {} revisions", model.newest()))
 }
@@ -39,15 +44,17 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> Verdict {
 fn copy(server: &Server) -> Result<Scratch, Failure> {
     let scratch = Scratch::new("copy")?;
     let status = Command::new("cp").arg("-r").arg(server.site().data_dir()).arg(scratch.path()).output()?;
-    // A file that went away while cp ran is a warning of cp, and part of what this is about.
+    // `cp` exits non-zero if the server deletes a file during the copy. That is part of the scenario, so only
+    // termination by a signal counts as a failure.
     ensure(status.status.code().is_some(), || format!("cp: {status:?}"))?;
     Ok(scratch)
 }
 
+/// Adds the acknowledged writes to `model`. The server was never stopped, so every write must have succeeded.
 fn enter(model: &mut Model, written: Vec<Written>) -> Result<(), Failure> {
     for client in written {
         let answered = client.wrong.is_none() && client.unknown.is_empty();
-        ensure(answered, || format!("a running server left writes unanswered: {client:?}"))?;
+        ensure(answered, || format!("writes failed although the server was running: {client:?}"))?;
         for Acknowledged { revision, write, .. } in client.acknowledged {
             model.record(revision, write.changes).map_err(Failure::Wrong)?;
         }
@@ -55,7 +62,8 @@ fn enter(model: &mut Model, written: Vec<Written>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Opens the copy; it must be at `before` or later and hold what the model holds there.
+/// Starts a server on the copy. It must be at revision `before` or later, and match the model at its
+/// revision.
 fn open(binary: &Binary, copy: Scratch, model: &Model, before: i64) -> Result<(), Failure> {
     let server = Server::start_at(binary, Site::around(copy)?, &[]).map_err(|(error, mut site)| {
         Failure::Wrong(format!("the copy in {} does not open: {error}", site.scratch().keep().display()))
@@ -63,12 +71,12 @@ fn open(binary: &Binary, copy: Scratch, model: &Model, before: i64) -> Result<()
     let mut client = Client::open(server.client())?;
     let now = revision(&mut client)?;
     ensure(now >= before, || {
-        format!("revision {before} was acknowledged before the copy began, it is at {now}")
+        format!("the copy is at revision {now}, but revision {before} was acknowledged before it began")
     })?;
     let found = client.range(&range("load/", "load0"))?;
     let found = found.map_err(|status| Failure::Wrong(format!("{status:?}")))?.kvs;
     let expected = model.at(now).into_values().collect::<Vec<_>>();
-    ensure(found == expected, || format!("the copy at revision {now} is not the original at that revision"))
+    ensure(found == expected, || format!("the copy differs from the original at revision {now}"))
 }
 
 fn revision(client: &mut Client) -> Result<i64, Failure> {

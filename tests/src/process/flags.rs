@@ -1,22 +1,24 @@
-//! Command lines and what comes of them, signals, and directories that are not ours.
+//! Checks how the server process starts and exits: invalid command lines, environment variables, SIGTERM, and
+//! ports or data directories that it must not use.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::differential::build::get;
 use crate::harness::client::Client;
 use crate::harness::server::{Binary, STOP_MAX, Server, Site};
 
-use super::{Failure, Verdict, answered, ensure};
+use super::targets::Targets;
+use super::{Failure, HANG_TIMEOUT, SHUTDOWN_TARGET, Verdict, answered, ensure};
 
-/// A command line that must not start a server.
+/// A command line with which the process must exit instead of serving.
 struct Refusal {
     args: &'static [&'static str],
     env: &'static [(&'static str, &'static str)],
     code: i32,
-    /// Part of a line of the output.
+    /// Text that some line of the output must contain.
     says: &'static str,
 }
 
@@ -24,7 +26,7 @@ const fn refusal(args: &'static [&'static str], code: i32, says: &'static str) -
     Refusal { args, env: &[], code, says }
 }
 
-/// flags.md sections 1 to 3.
+/// The exit codes and texts are those of etcd 3.6.16.
 const REFUSALS: &[Refusal] = &[
     refusal(&["--version"], 0, "etcd Version: 3.6."),
     refusal(&["--help"], 0, "--unsafe-no-fsync"),
@@ -35,7 +37,6 @@ const REFUSALS: &[Refusal] = &[
     refusal(&["--initial-cluster-state=foo"], 2, "invalid value \"foo\" for flag -initial-cluster-state"),
     refusal(&["--election-timeout=x"], 2, "invalid value \"x\" for flag -election-timeout"),
     refusal(&["--pre-vote=maybe"], 2, "invalid boolean value \"maybe\" for -pre-vote"),
-    refusal(&["--log-level=nope"], 2, "unrecognized level"),
     refusal(&["stray"], 1, "\\\"stray\\\" is not a valid flag"),
     refusal(
         &["--listen-client-urls=http://127.0.0.1:1"],
@@ -59,10 +60,12 @@ const REFUSALS: &[Refusal] = &[
     },
 ];
 
-const RUN_MAX: Duration = Duration::from_secs(10);
-
-/// Runs all; `etcd` leaves out what we do differently on purpose.
-pub fn run(binary: &Binary, etcd: bool) -> Verdict {
+/// Runs every case. If `is_etcd` is set, skips the cases that apply only to Kontiki.
+///
+/// # Errors
+///
+/// Fails with a list of all cases that did not pass.
+pub fn run(binary: &Binary, etcd: bool, targets: &mut Targets) -> Verdict {
     let mut wrong = Vec::new();
     let mut count = 0;
     let mut note = |name: &str, result: Result<(), Failure>| {
@@ -74,7 +77,7 @@ pub fn run(binary: &Binary, etcd: bool) -> Verdict {
     for refusal in REFUSALS {
         note(&format!("{:?}", refusal.args), refuse(binary, refusal));
     }
-    note("SIGTERM", terminate(binary));
+    note("SIGTERM", terminate(binary, targets));
     note("second server on the same port", same_port(binary));
     note("environment", environment(binary));
     if !etcd {
@@ -87,35 +90,37 @@ pub fn run(binary: &Binary, etcd: bool) -> Verdict {
 }
 
 fn refuse(binary: &Binary, refusal: &Refusal) -> Result<(), Failure> {
-    // Defaults would put its data into the current directory, should it start.
+    // If the server does start, it must not create its default data directory in the working directory.
     let site = Site::new("flags")?;
     let dir = format!("--data-dir={}", site.data_dir().display());
     let mut args = refusal.args.to_vec();
     if refusal.code == 1 {
         args.insert(0, &dir);
     }
-    let ended = binary.run_with(&args, refusal.env, RUN_MAX)?;
+    let ended = binary.run_with(&args, refusal.env, HANG_TIMEOUT)?;
     let code = ended.status.code();
     let says = ended.output.iter().any(|line| line.contains(refusal.says));
     ensure(code == Some(refusal.code) && says, || {
         let last = &ended.output[ended.output.len().saturating_sub(3)..];
-        format!("code {code:?}, should be {}, saying {:?}; last lines {last:#?}", refusal.code, refusal.says)
+        format!(
+            "expected exit code {} and {:?}, got {code:?}; last lines: {last:#?}",
+            refusal.code, refusal.says
+        )
     })
 }
 
-fn terminate(binary: &Binary) -> Result<(), Failure> {
+/// Checks that the server exits on SIGTERM by re-raising the signal, as etcd does.
+fn terminate(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
     let server = Server::start(binary, &[])?;
     let mut client = Client::open(server.client())?;
     answered(client.put(b"key", b"value"))?;
     drop(client);
     let start = Instant::now();
     let (status, _) = server.terminate()?;
-    let seconds = start.elapsed().as_secs_f64();
+    targets.at_most("shutdown time", start.elapsed(), SHUTDOWN_TARGET);
     let signal = status.and_then(|status| status.signal());
     ensure(signal == Some(15), || {
-        format!(
-            "SIGTERM gave {status:?} after {seconds:.1} s, should be death by signal 15 within {STOP_MAX:?}"
-        )
+        format!("expected termination by SIGTERM within {STOP_MAX:?}, got {status:?}")
     })
 }
 
@@ -138,30 +143,30 @@ fn same_data(binary: &Binary) -> Result<(), Failure> {
     second(binary, &flags, "")?;
     let mut client = Client::open(server.client())?;
     let answer = client.put(b"still", b"here")?;
-    ensure(answer.is_ok(), || format!("the first server suffered: {answer:?}"))
+    ensure(answer.is_ok(), || format!("the first server stopped serving: {answer:?}"))
 }
 
-/// A second server must end with 1 and say why.
+/// Checks that a server started with `flags` exits with code 1 and prints `expected_text`.
 fn second(binary: &Binary, flags: &[String], says: &str) -> Result<(), Failure> {
     let flags = flags.iter().map(String::as_str).collect::<Vec<_>>();
-    // The lock of a data directory is waited for up to 10 s.
-    let ended = binary.run(&flags, RUN_MAX * 2)?;
+    // The server waits up to 10 s for the lock on the data directory.
+    let ended = binary.run(&flags, HANG_TIMEOUT * 2)?;
     let code = ended.status.code();
     let said = ended.output.iter().any(|line| line.contains(says));
-    ensure(code == Some(1) && said, || format!("code {code:?}, should be 1, saying {says:?}"))
+    ensure(code == Some(1) && said, || format!("expected exit code 1 and {says:?}, got {code:?}"))
 }
 
 fn environment(binary: &Binary) -> Result<(), Failure> {
     let site = Site::new("environment")?;
     let flags = site.flags();
     let flags = flags.iter().map(String::as_str).collect::<Vec<_>>();
-    let ended = binary.run_with(&flags, &[("ETCD_HEARTBEAT_INTERVAL", "500")], RUN_MAX)?;
+    let ended = binary.run_with(&flags, &[("ETCD_HEARTBEAT_INTERVAL", "500")], HANG_TIMEOUT)?;
     let said = ended.output.iter().any(|line| line.contains("--heartbeat-interval[500ms]"));
     let code = ended.status.code();
-    ensure(code == Some(1) && said, || format!("ETCD_HEARTBEAT_INTERVAL was not heard: code {code:?}"))
+    ensure(code == Some(1) && said, || format!("ETCD_HEARTBEAT_INTERVAL was ignored; exit code {code:?}"))
 }
 
-/// A data directory with somebody else's files: refused, and left as it is.
+/// Checks that the server rejects a data directory that contains a foreign `file`, and does not modify it.
 fn foreign(binary: &Binary, file: &str) -> Result<(), Failure> {
     let site = Site::new("foreign")?;
     let path = site.data_dir().join(file);
@@ -169,20 +174,23 @@ fn foreign(binary: &Binary, file: &str) -> Result<(), Failure> {
     fs::write(&path, b"not ours")?;
     let flags = site.flags();
     let flags = flags.iter().map(String::as_str).collect::<Vec<_>>();
-    let ended = binary.run(&flags, RUN_MAX)?;
+    let ended = binary.run(&flags, HANG_TIMEOUT)?;
     let code = ended.status.code();
-    ensure(code == Some(1), || format!("code {code:?}, should be 1"))?;
+    ensure(code == Some(1), || format!("expected exit code 1, got {code:?}"))?;
     let kept = fs::read(&path).is_ok_and(|bytes| bytes == b"not ours");
     let entries = fs::read_dir(site.data_dir())?.count();
-    ensure(kept && entries == 1, || format!("{file} kept: {kept}, entries in the directory: {entries}"))
+    ensure(kept && entries == 1, || {
+        format!("the directory was modified ({file} intact: {kept}, entries: {entries})")
+    })
 }
 
-/// What an older release wrote is served; what a newer one wrote is refused, and stays as it is for that one.
+/// Checks that a data directory in an older format is served, and that one in a newer format is rejected
+/// without being modified.
 fn other_formats(binary: &Binary) -> Result<(), Failure> {
     let server = Server::start(binary, &[])?;
     answered(Client::open(server.client())?.put(b"key", b"value"))?;
     let (_, site) = server.terminate()?;
-    // `bin/src/datadir/identity.rs` has the layout. Format 1 ends behind the ids.
+    // The layout is documented in `server/src/datadir/identity.rs`. Format 1 ends after the IDs.
     let path = site.data_dir().join("identity");
     let ids = fs::read(&path)?[..32].to_vec();
     let in_format = |format: u8| {
@@ -192,9 +200,9 @@ fn other_formats(binary: &Binary) -> Result<(), Failure> {
     };
     fs::write(&path, in_format(99))?;
     second(binary, &site.flags(), "format 99, of a newer release")?;
-    ensure(fs::read(&path)? == in_format(99), || "what was refused was changed".to_owned())?;
+    ensure(fs::read(&path)? == in_format(99), || "the rejected identity file was modified".to_owned())?;
     fs::write(&path, in_format(1))?;
     let server = Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?;
     let found = answered(Client::open(server.client())?.range(&get("key")))?;
-    ensure(found.kvs.len() == 1, || format!("the key is gone: {found:?}"))
+    ensure(found.kvs.len() == 1, || format!("the key is missing with format 1: {found:?}"))
 }

@@ -1,7 +1,10 @@
-//! Strangers at the peer port: other clusters, removed members, later versions, nonsense, and what members once said, said again.
-//! None of it may end a member, change the store, or fill the log.
+//! Checks that unwanted traffic on the peer port cannot stop a member, change the store, or flood the log.
 //!
-//! First words are put together here by `docs/internals/formats/peer-protocol.md`, so this judges that page as well. etcd cannot stand in.
+//! The check sends handshakes from another cluster, from a removed member and from a later release. It also
+//! records the traffic between three members and replays it, both intact and corrupted.
+//!
+//! The handshakes are encoded here from `docs/internals/formats/peer-protocol.md`, so the check also verifies
+//! that page. It cannot run against etcd, which uses a different peer protocol.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -18,31 +21,37 @@ use crate::harness::relay::{Tape, Track};
 use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, Process};
 
-use super::{Failure, Verdict, answered, ensure};
+use super::{Failure, HANG_TIMEOUT, Verdict, answered, ensure};
 
 const MEMBERS: usize = 3;
 const MAGIC: &[u8] = b"\0kontiki";
-/// Bytes before the body of first words.
+/// The length in bytes of the handshake header: magic, format and body length.
 const HEAD_LEN: usize = 12;
-/// A member has closed by then what its caller has closed.
-const CLOSED_WITHIN: Duration = Duration::from_secs(20);
-/// Through each member, under each leader.
+/// The maximum wait for a member to close a connection that the caller has half-closed.
+const CLOSED_WITHIN: Duration = HANG_TIMEOUT;
+/// The number of puts sent through each member under each leader.
 const PUTS: usize = 20;
-/// Connections that are closed without a word, at each port.
+/// The number of connections to each port that are closed without sending anything.
 const KNOCKS: usize = 200;
-/// Lines about strangers that a member may write in a minute: one for each kind of nonsense.
+/// The number of log messages about rejected connections that a member may write in a minute: one for each
+/// kind of error.
 const LINES_MAX: usize = 2;
 
-/// Kinds of answers.
+/// The result codes in the response to a handshake.
 const WELCOME: u8 = 0;
 const OTHER_CLUSTER: u8 = 1;
 const OTHER_MEMBER: u8 = 2;
 const REMOVED: u8 = 3;
 const OTHER_FORMAT: u8 = 5;
 
-/// Runs all, with `count` connections that bring damaged recordings.
+/// Runs the check with `count` corrupted replays. `seed` chooses the corruptions.
+///
+/// # Errors
+///
+/// Fails if a handshake gets the wrong response, or if a member exits, applies a replayed write, or logs too
+/// much.
 pub fn run(binary: &Binary, count: u64, seed: u64) -> Verdict {
-    let (scratch, tape) = (Scratch::new("strangers")?, Tape::default());
+    let (scratch, tape) = (Scratch::new("foreign-peers")?, Tape::default());
     let mut cluster = Cluster::start(binary, Network::Overheard(tape.clone()), scratch.path(), MEMBERS)?;
     let removed = add_and_remove(&cluster)?;
     for _ in 0..MEMBERS {
@@ -55,7 +64,9 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> Verdict {
     let greetings = greet(cluster.members()[0].place.listens, &headers(&cluster)?, removed)?;
     knock(&mut cluster)?;
     let tracks: Vec<Track> = tape.tracks().into_iter().filter(|(_, said)| said.starts_with(MAGIC)).collect();
-    ensure(tracks.len() >= 2 * MEMBERS * (MEMBERS - 1), || format!("only {} were overheard", tracks.len()))?;
+    ensure(tracks.len() >= 2 * MEMBERS * (MEMBERS - 1), || {
+        format!("only {} peer connections were recorded", tracks.len())
+    })?;
     tracks.iter().try_for_each(|(to, said)| say(*to, said).map(drop))?;
     let mut random = Random::new(seed);
     for _ in 0..count {
@@ -63,21 +74,22 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> Verdict {
         say(*to, &damaged(said, &mut random))?;
     }
 
-    // A write that a follower once passed on would be carried out twice.
+    // If a replayed proposal from a follower had been applied again, the revision would be too high.
     let (after, expected) = (write_through_all(&cluster)?, revision + (MEMBERS * PUTS) as i64);
     ensure(after == expected, || format!("the revision is {after} and should be {expected}"))?;
     judge(&mut cluster, after)?;
     Ok(format!(
-        "{greetings} greetings, {KNOCKS} knocks at each port, {} connections replayed whole and {count} damaged",
+        "{greetings} handshakes, {KNOCKS} empty connections per port, {} intact and {count} \
+         corrupted replays",
         tracks.len()
     ))
 }
 
-/// The id of a learner that was a member for a moment.
+/// Adds a learner, removes it again, and returns its member ID.
 fn add_and_remove(cluster: &Cluster) -> Result<u64, Failure> {
     let request =
         pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true };
-    let added: pb::MemberAddResponse = cluster.change("a learner was not added", |client| {
+    let added: pb::MemberAddResponse = cluster.change("cannot add a learner", |client| {
         client.call("/etcdserverpb.Cluster/MemberAdd", &request).ok()?.ok()
     })?;
     let request = pb::MemberRemoveRequest { id: added.member.unwrap_or_default().id };
@@ -86,7 +98,7 @@ fn add_and_remove(cluster: &Cluster) -> Result<u64, Failure> {
     Ok(request.id)
 }
 
-/// The revision afterwards.
+/// Writes through every member and returns the revision of the last put.
 fn write_through_all(cluster: &Cluster) -> Result<i64, Failure> {
     let mut revision = 0;
     for address in cluster.clients() {
@@ -103,7 +115,7 @@ fn headers(cluster: &Cluster) -> Result<Vec<pb::ResponseHeader>, Failure> {
     cluster.clients().into_iter().map(header).collect()
 }
 
-/// First words of a dialler.
+/// The handshake message that a connecting peer sends.
 #[derive(Clone, Copy, Debug)]
 struct Hello {
     format: u16,
@@ -112,7 +124,7 @@ struct Hello {
     to: u64,
     features: u32,
     version: &'static str,
-    /// Fields that this version does not know.
+    /// Trailing fields that this release does not know.
     more: &'static [u8],
 }
 
@@ -121,11 +133,11 @@ impl Hello {
         let mut body = Vec::new();
         [self.cluster, self.from, self.to].into_iter().for_each(|id| body.put_u64_le(id));
         body.put_u32_le(self.features);
-        // The bulk lane,
+        // Lane 1 is the bulk lane.
         body.put_u8(1);
         body.put_u16_le(self.version.len() as u16);
         body.put_slice(self.version.as_bytes());
-        // and no URLs.
+        // The list of URLs is empty.
         body.put_u8(0);
         body.put_slice(self.more);
         let mut bytes =
@@ -135,13 +147,14 @@ impl Hello {
     }
 }
 
-/// Who greets the first of `members` at `port` is told the kind of answer that fits, and its number. How many did.
+/// Sends valid and invalid handshakes to the first of `members`, which listens on `port`, and checks the
+/// result code and its argument in each response. Returns the number of handshakes.
 fn greet(port: SocketAddr, members: &[pb::ResponseHeader], removed: u64) -> Result<usize, Failure> {
     let (cluster, to, from) = (members[0].cluster_id, members[0].member_id, members[1].member_id);
     let sound = Hello { format: 1, cluster, from, to, features: 0, version: "3.6.16", more: b"" };
     let cases = [
         (sound, WELCOME, 0),
-        (Hello { version: "3.9.0", features: u32::MAX, more: b"news", ..sound }, WELCOME, 0),
+        (Hello { version: "3.9.0", features: u32::MAX, more: b"more", ..sound }, WELCOME, 0),
         (Hello { format: 2, ..sound }, OTHER_FORMAT, 1),
         (Hello { cluster: cluster ^ 1, ..sound }, OTHER_CLUSTER, cluster),
         (Hello { to: members[2].member_id, ..sound }, OTHER_MEMBER, to),
@@ -152,22 +165,24 @@ fn greet(port: SocketAddr, members: &[pb::ResponseHeader], removed: u64) -> Resu
         let answer = say(port, &hello.encode())?;
         let mut body = answer.get(HEAD_LEN..).unwrap_or_default();
         let found = body.try_get_u8().ok().zip(body.try_get_u64_le().ok());
-        ensure(found == Some((kind, number)), || format!("{hello:?} is told {}", answer.escape_ascii()))?;
+        ensure(found == Some((kind, number)), || {
+            format!("unexpected response to {hello:?}: {}", answer.escape_ascii())
+        })?;
     }
     Ok(cases.len())
 }
 
-/// What probes of load balancers do.
+/// Opens and closes connections without sending data, as the TCP probes of a load balancer do.
 fn knock(cluster: &mut Cluster) -> io::Result<()> {
     let place = &cluster.members()[0].place;
     (0..KNOCKS).flat_map(|_| [place.client, place.listens]).try_for_each(|port| say(port, b"").map(drop))
 }
 
-/// Says `bytes` and no more. Gives all that is answered until the member closes.
+/// Sends `bytes`, half-closes the connection, and returns everything received until the member closes it.
 fn say(port: SocketAddr, bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(port)?;
     stream.set_read_timeout(Some(CLOSED_WITHIN))?;
-    // Who has heard enough may close before all is said.
+    // The member may close the connection before it has read everything.
     let _ = stream.write_all(bytes).and_then(|()| stream.shutdown(Shutdown::Write));
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
@@ -176,7 +191,8 @@ fn say(port: SocketAddr, bytes: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Cut off, with a bit flipped, with a part left out, or going on as noise; half of the times within the first words.
+/// Returns a corrupted copy of a recording: truncated, with a flipped bit, with a gap, or with a random tail.
+/// Half of the corruptions fall in the first 64 bytes, which hold the handshake.
 fn damaged(said: &[u8], random: &mut Random) -> Vec<u8> {
     let within = if random.percent(50) { said.len().min(64) } else { said.len() };
     let (mut said, at) = (said.to_vec(), random.below(within as u64) as usize);
@@ -189,19 +205,21 @@ fn damaged(said: &[u8], random: &mut Random) -> Vec<u8> {
     said
 }
 
-/// All members run, hold the same, and have said little.
+/// Checks that all members are running, have the same hash at `revision`, and have logged few rejections.
 fn judge(cluster: &mut Cluster, revision: i64) -> Result<(), Failure> {
     cluster.wait_applied(revision)?;
     let hash = |address| Ok(answered(Client::open(address)?.hash_kv(revision))?.hash);
     let hashes = cluster.clients().into_iter().map(hash).collect::<Result<Vec<_>, Failure>>()?;
-    ensure(hashes.iter().all(|hash| *hash == hashes[0]), || format!("hashes at {revision}: {hashes:?}"))?;
+    ensure(hashes.iter().all(|hash| *hash == hashes[0]), || {
+        format!("hashes differ at {revision}: {hashes:?}")
+    })?;
     for member in cluster.members() {
         let log = member.log();
         ensure(member.process().is_some_and(Process::is_running), || {
-            format!("a member has ended: {log:#?}")
+            format!("a member exited; log: {log:#?}")
         })?;
         let lines: Vec<_> = log.iter().filter(|line| line.contains("remote-addr")).collect();
-        ensure(lines.len() <= LINES_MAX, || format!("strangers fill the log: {lines:#?}"))?;
+        ensure(lines.len() <= LINES_MAX, || format!("too many rejections were logged: {lines:#?}"))?;
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
-//! h2spec, the conformance tests for HTTP/2 servers, against the client port: its groups generic, http2 and hpack.
+//! Runs h2spec, the HTTP/2 conformance suite, against the client port (groups `generic`, `http2` and
+//! `hpack`).
 //!
-//! Each of its tests must pass and none may be left out. Two needs of theirs are met here: a stream limit, without
-//! which the test of one has nothing to exceed, and a `GET` that is answered with a body.
+//! Every test must pass and none may be skipped. To run all of them, h2spec needs a limit on concurrent
+//! streams, which the check sets, and a response with a body to a `GET`, which the server always sends.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -11,10 +12,14 @@ use crate::harness::server::{Binary, Server};
 
 use super::{Failure, Verdict, ensure};
 
-/// Seconds h2spec waits for a frame; a busy machine needs more than its default of 2.
+/// The number of seconds that h2spec waits for a frame. Its default of 2 is too short on a busy machine.
 const TIMEOUT_S: &str = "5";
 
-/// Runs all.
+/// Starts a server and runs h2spec against it.
+///
+/// # Errors
+///
+/// Fails if h2spec is not installed, if a test fails or is skipped, or if the server exits.
 pub fn run(binary: &Binary) -> Verdict {
     let tool = tool()?;
     let mut server = Server::start(binary, &["--max-concurrent-streams=100"])?;
@@ -24,23 +29,23 @@ pub fn run(binary: &Binary) -> Verdict {
         .output()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let sum = text.lines().rev().find_map(Sum::parse);
-    let Some(sum) = sum else { return Err(Failure::Wrong(format!("h2spec gave no sum:\n{text}"))) };
+    let Some(sum) = sum else { return Err(Failure::Wrong(format!("h2spec printed no summary:\n{text}"))) };
     let failures = || text.split_once("Failures:").map_or("", |(_, failures)| failures).to_owned();
     ensure(sum.failed == 0, failures)?;
-    ensure(sum.skipped == 0, || format!("{} tests were left out:\n{text}", sum.skipped))?;
-    ensure(server.is_running(), || "the server died of it".to_owned())?;
+    ensure(sum.skipped == 0, || format!("h2spec skipped {} tests:\n{text}", sum.skipped))?;
+    ensure(server.is_running(), || "the server exited during the h2spec run".to_owned())?;
     Ok(format!("{} tests", sum.passed))
 }
 
-/// h2spec: `H2SPEC`, or what `get-h2spec.sh` has built.
+/// Returns the path of h2spec: `$H2SPEC`, or the program that `get-h2spec.sh` builds.
 fn tool() -> Result<PathBuf, Failure> {
     let built = || workspace().join("tests/borrowed/bin/h2spec");
     let path = std::env::var_os("H2SPEC").map_or_else(built, PathBuf::from);
-    ensure(path.is_file(), || format!("{} is not there: run tests/borrowed/get-h2spec.sh", path.display()))?;
+    ensure(path.is_file(), || format!("{} is missing; run tests/borrowed/get-h2spec.sh", path.display()))?;
     Ok(path)
 }
 
-/// The last line of h2spec's report.
+/// The counts from the last line of h2spec's report.
 #[derive(Debug, PartialEq, Eq)]
 struct Sum {
     passed: u32,
@@ -65,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sum_is_read() {
+    fn summary_line_is_parsed() {
         let line = "145 tests, 137 passed, 5 skipped, 3 failed";
         assert_eq!(Sum::parse(line), Some(Sum { passed: 137, skipped: 5, failed: 3 }));
         assert_eq!(Sum::parse("Finished in 2.0634 seconds"), None);

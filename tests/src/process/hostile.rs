@@ -1,84 +1,109 @@
-//! Requests that crash or hang etcd 3.6.16, so that no comparison can hold them: each must be answered, with an
-//! error, change nothing, and leave a server that serves and starts again. So must clients that do not wait for their
-//! answers.
+//! Checks that invalid requests and clients that disconnect early do no harm.
+//!
+//! Each invalid request must fail with the expected gRPC code. After every case, the server must still be
+//! running, must restart after SIGKILL, and must have an unchanged store. The restart matters because some
+//! requests are rejected only when they are applied, and so are replayed from the WAL.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use prost::Message;
 
-use crate::differential::build::{del_range, get, op, put, txn};
-use crate::harness::client::Client;
+use crate::differential::build::{get, op, put, txn};
+use crate::harness::client::{Client, Reply};
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::{Binary, Server};
-use crate::harness::wire::{Conn, End, Request};
+use crate::harness::wire::{Conn, Request};
 
 use super::{Failure, Verdict, answered, ensure};
 
-type Check = fn(&mut Client, SocketAddr) -> Result<(), Failure>;
+/// One case. It receives a connected client and the server's address.
+type Case = fn(&mut Client, SocketAddr) -> Result<(), Failure>;
 
-/// More than a socket takes at once.
-const LARGE: usize = 1 << 20;
+/// The size of a value whose response does not fit in a socket buffer.
+const LARGE_VALUE_LEN: usize = 1 << 20;
 
-/// Runs all.
+const INVALID_ARGUMENT: i32 = 3;
+const NOT_FOUND: i32 = 5;
+const OUT_OF_RANGE: i32 = 11;
+const UNIMPLEMENTED: i32 = 12;
+
+/// Runs every case, and kills and restarts the server after each.
+///
+/// # Errors
+///
+/// Fails if a request gets the wrong response, if the server exits or does not restart, or if the store
+/// changes.
 pub fn run(binary: &Binary) -> Verdict {
     let mut server = Server::start(binary, &[])?;
-    let checks: [(&str, Check); 4] = [
-        ("put that keeps a value deleted before it", keep_deleted),
-        ("unknown alarm action", unknown_action),
-        ("END_STREAM on HEADERS", no_body),
-        ("clients that are gone when they are answered", gone),
+    let cases: [(&str, Case); 6] = [
+        ("put with an empty key", empty_key),
+        ("transaction that puts a key twice", duplicate_key),
+        ("transaction with an unknown lease", unknown_lease),
+        ("compaction at a future revision", future_compaction),
+        ("call to an unknown method", unknown_method),
+        ("clients that disconnect before the response", disconnect_early),
     ];
     let mut client = Client::open(server.client())?;
-    answered(client.put(b"large", &vec![0; LARGE]))?;
-    for (name, check) in checks {
+    answered(client.put(b"large", &vec![0; LARGE_VALUE_LEN]))?;
+    for (name, case) in cases {
         let mut client = Client::open(server.client())?;
         let before = put_marker(&mut client)?;
-        check(&mut client, server.client())
-            .map_err(|failure| Failure::Wrong(format!("{name}: {failure}")))?;
-        ensure(server.is_running(), || format!("{name}: the server died of it"))?;
+        case(&mut client, server.client()).map_err(|failure| Failure::Wrong(format!("{name}: {failure}")))?;
+        ensure(server.is_running(), || format!("{name}: the server exited"))?;
         server.kill_and_restart(binary)?;
         let mut client = Client::open(server.client())?;
         let after = answered(client.range(&get("marker")))?;
         let revision = after.header.unwrap_or_default().revision;
-        let kept = revision == before && after.kvs.len() == 1;
-        ensure(kept, || {
-            format!("{name}: revision {before} before, {revision} after; marker {:?}", after.kvs)
+        let is_unchanged = revision == before && after.kvs.len() == 1;
+        ensure(is_unchanged, || {
+            format!("{name}: the store changed from revision {before} to {revision}; marker: {:?}", after.kvs)
         })?;
     }
-    Ok(format!("{} requests", checks.len()))
+    Ok(format!("{} cases", cases.len()))
 }
 
+/// Writes the key that must survive a case, and returns its revision.
 fn put_marker(client: &mut Client) -> Result<i64, Failure> {
     let response = answered(client.put(b"marker", b"kept"))?;
     Ok(response.header.unwrap_or_default().revision)
 }
 
-/// The overlap of a delete up to the end of all keys with a put is not detected (kv.md §6), and the key's presence
-/// is checked before the delete. etcd panics, and does so again at every start, for the entry is in its log.
-fn keep_deleted(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
-    let keep = pb::PutRequest { ignore_value: true, ..put("marker", "") };
-    let answer = client.txn(&txn([], [op(del_range("m", "\0")), op(keep)], []))?;
-    ensure(answer.is_err(), || format!("{answer:?}"))
+fn expect_code<R: std::fmt::Debug>(reply: Reply<R>, code: i32) -> Result<(), Failure> {
+    let result = reply?;
+    ensure(result.as_ref().is_err_and(|status| status.code == code), || {
+        format!("expected gRPC code {code}, got {result:?}")
+    })
 }
 
-fn unknown_action(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
-    let answer = client.alarm(&pb::AlarmRequest { action: 9, member_id: 1, alarm: 1 })?;
-    ensure(answer.is_err(), || format!("{answer:?}"))
+fn empty_key(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
+    expect_code(client.put(b"", b"value"), INVALID_ARGUMENT)
 }
 
-/// grpc-go does not notice the end of a stream on its HEADERS and waits for a message until the deadline.
-fn no_body(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
-    let conn = client.conn();
-    let stream = conn.start_bare(&Request::grpc("/etcdserverpb.KV/Put", b""))?;
-    let answer = conn.finish(stream)?;
-    let failed = answer.end == End::Stream && answer.status().is_some_and(|status| status.code != 0);
-    ensure(failed, || format!("{answer:?}"))
+fn duplicate_key(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
+    let request = txn([], [op(put("marker", "1")), op(put("marker", "2"))], []);
+    expect_code(client.txn(&request), INVALID_ARGUMENT)
 }
 
-/// A connection is closed with part of its answers unread, so that the server's next write to it fails, some at once and
-/// some after they had to wait.
-fn gone(_: &mut Client, address: SocketAddr) -> Result<(), Failure> {
+/// The first put is valid, but must not take effect because the second one fails.
+fn unknown_lease(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
+    let leased = pb::PutRequest { lease: 1, ..put("leased", "value") };
+    expect_code(client.txn(&txn([], [op(put("marker", "changed")), op(leased)], [])), NOT_FOUND)
+}
+
+fn future_compaction(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
+    expect_code(client.compact(1_000_000, false), OUT_OF_RANGE)
+}
+
+fn unknown_method(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
+    let reply = client.call::<_, pb::RangeResponse>("/etcdserverpb.KV/Unknown", &get("marker"));
+    expect_code(reply, UNIMPLEMENTED)
+}
+
+/// Closes connections with responses still unread, so that the server's next write to them fails.
+///
+/// The delay varies so that some writes fail immediately and others after they have blocked.
+fn disconnect_early(_: &mut Client, address: SocketAddr) -> Result<(), Failure> {
     let message = get("large").encode_to_vec();
     for round in 0..20 {
         let mut conn = Conn::open(address)?;

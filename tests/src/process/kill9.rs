@@ -1,5 +1,9 @@
-//! kill -9 under load, again and again on the same data: every acknowledged write is there at its revision, a
-//! write without an answer is there once or not at all, and every readable revision is what the writes make it.
+//! Checks durability by repeatedly killing the server with SIGKILL under load and restarting it on the same
+//! data.
+//!
+//! After each restart, every acknowledged write must be present at its revision, and a write that got no
+//! response must have been applied once or not at all. Sampled revisions must match the model.
+//! Compactions, alarms and `HashKV` results must survive as well.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -16,18 +20,23 @@ use super::model::Model;
 use super::{Failure, Verdict, ensure};
 
 const CLIENTS: u64 = 4;
-/// How long the load runs before the kill, at most.
+/// The maximum random delay, in milliseconds, between the start of the load and the kill.
 const LOAD_MS_MAX: u64 = 700;
-/// A kill should hit a server at work.
+/// The number of acknowledged writes to wait for before a kill, so that the kill hits a busy server.
 const ACKNOWLEDGED_MIN: u64 = 20;
-/// Old revisions read in full after each kill.
+/// The number of revisions that are read in full after each kill.
 const SAMPLES: u64 = 6;
-/// A log that starts shorter than a checkpoint's distance leave behind must not grow with their number.
+/// The maximum size of the WAL directory (1.5 GiB). The WAL must not grow with the number of restarts, even
+/// if no single run lasts long enough to reach a checkpoint.
 const LOG_BYTES_MAX: u64 = 3 << 29;
 const OUT_OF_RANGE: i32 = 11;
 const NOSPACE: i32 = pb::AlarmType::Nospace as i32;
 
-/// Runs `rounds` kills; `seed` chooses their moments.
+/// Kills and restarts the server `rounds` times. `seed` chooses the delays and the sampled revisions.
+///
+/// # Errors
+///
+/// Fails if the server does not restart or its state differs from the model. The data directory is kept.
 pub fn run(binary: &Binary, rounds: u64, seed: u64) -> Verdict {
     let mut check = Check {
         random: Random::new(seed),
@@ -42,14 +51,15 @@ pub fn run(binary: &Binary, rounds: u64, seed: u64) -> Verdict {
         match check.round(binary, site, round) {
             Ok(kept) => site = kept,
             Err(failure) => {
-                println!("kill9: round {round} of seed {seed}");
+                println!("kill9: failed in round {round} with seed {seed}");
                 return Err(failure);
             }
         }
     }
     let newest = check.model.newest();
     Ok(format!(
-        "{rounds} kills, {newest} revisions; of the writes without an answer {} were applied, {} were not",
+        "{rounds} kills, {newest} revisions; of the unacknowledged writes, {} were applied and {} \
+         were not",
         check.applied, check.lost
     ))
 }
@@ -57,19 +67,22 @@ pub fn run(binary: &Binary, rounds: u64, seed: u64) -> Verdict {
 fn check_log_size(server: &Server) -> Result<(), Failure> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(server.site().data_dir().join("log"))? {
-        // A segment may be renamed meanwhile.
+        // The server may rename a segment during the scan.
         bytes += entry?.metadata().map_or(0, |meta| meta.len());
     }
-    ensure(bytes <= LOG_BYTES_MAX, || format!("the log takes {bytes} bytes"))
+    ensure(bytes <= LOG_BYTES_MAX, || format!("the WAL occupies {bytes} bytes, more than the limit"))
 }
 
+/// The state that the check carries from one round to the next.
 struct Check {
     random: Random,
     model: Model,
-    /// Hashes as they were told, by compaction and revision.
+    /// The `HashKV` results seen so far, by compaction revision and hashed revision.
     hashes: BTreeMap<(i64, i64), u32>,
     compacted: i64,
+    /// The number of unacknowledged writes that were applied.
     applied: u64,
+    /// The number of unacknowledged writes that were not applied.
     lost: u64,
 }
 
@@ -83,7 +96,7 @@ impl Check {
         if result.is_err() {
             let mut site = server.kill()?;
             println!("kill9: data kept in {}", site.scratch().keep().display());
-            return Err(result.expect_err("checked"));
+            return Err(result.expect_err("the result is an error"));
         }
         Ok(server.kill()?)
     }
@@ -99,7 +112,7 @@ impl Check {
         }
         let alarm = round % 5 == 4;
         let written = if alarm {
-            // An alarm stops the writes, so they end first.
+            // Writes fail while NOSPACE is active, so stop the load first.
             let written = load.stop();
             set_alarm(server, pb::alarm_request::AlarmAction::Activate)?;
             server.kill_and_restart(binary)?;
@@ -116,7 +129,7 @@ impl Check {
         self.check_hashes(&mut client)
     }
 
-    /// A hash that was told once is told again after every kill.
+    /// Checks that every hash returned in an earlier round is still the same, and records some new ones.
     fn check_hashes(&mut self, client: &mut Client) -> Result<(), Failure> {
         let oldest = self.compacted.max(1);
         let newest = self.model.newest();
@@ -129,7 +142,7 @@ impl Check {
             let of = (found.compact_revision, found.hash_revision);
             let told = *self.hashes.entry(of).or_insert(found.hash);
             ensure(told == found.hash, || {
-                format!("the hash of {of:?} was {told}, now it is {}", found.hash)
+                format!("the hash at (compaction, revision) {of:?} changed from {told} to {}", found.hash)
             })?;
         }
         Ok(())
@@ -148,14 +161,17 @@ impl Check {
     fn check_alarm(&self, server: &Server, expected: bool) -> Result<(), Failure> {
         let response = set_alarm(server, pb::alarm_request::AlarmAction::Get)?;
         let found = response.alarms.iter().any(|alarm| alarm.alarm == NOSPACE);
-        ensure(found == expected, || format!("alarm before the kill: {expected}, after it: {found}"))?;
+        ensure(found == expected, || {
+            format!("NOSPACE active before the kill: {expected}, after it: {found}")
+        })?;
         if expected {
             set_alarm(server, pb::alarm_request::AlarmAction::Deactivate)?;
         }
         Ok(())
     }
 
-    /// Enters all writes of a round into the model: the acknowledged ones, then what became of the others.
+    /// Adds the writes of a round to the model: first the acknowledged ones, then the unacknowledged ones
+    /// that the store turns out to contain. Every revision must belong to exactly one write.
     fn account(&mut self, client: &mut Client, written: Vec<Written>) -> Result<(), Failure> {
         let mut unknown = Vec::new();
         for client_writes in written {
@@ -179,17 +195,22 @@ impl Check {
         let current =
             read(client, &pb::RangeRequest { limit: 1, ..all() })?.header.unwrap_or_default().revision;
         let gaps = self.model.gaps(current);
-        ensure(gaps.is_empty(), || format!("revisions {gaps:?} were written by nobody, or twice"))?;
+        ensure(gaps.is_empty(), || {
+            format!("revisions {gaps:?} match no write, or a write was applied twice")
+        })?;
         let newest = self.model.newest();
-        ensure(newest <= current, || format!("revision {newest} was acknowledged, the store is at {current}"))
+        ensure(newest <= current, || {
+            format!("revision {newest} was acknowledged, but the store is at {current}")
+        })
     }
 
-    /// Reads whole revisions, the newest and some older ones, and asks below the compaction.
+    /// Compares the newest revision and some older ones with the model, and checks that compacted revisions
+    /// cannot be read.
     fn check_revisions(&mut self, client: &mut Client) -> Result<(), Failure> {
         if self.compacted > 1 {
             let old = client.range(&pb::RangeRequest { revision: self.compacted - 1, ..all() })?;
             ensure(old.as_ref().is_err_and(|status| status.code == OUT_OF_RANGE), || {
-                format!("revision {} is readable below the compaction {}", self.compacted - 1, self.compacted)
+                format!("revision {} is readable after compaction at {}", self.compacted - 1, self.compacted)
             })?;
             self.model.forget_below(self.compacted);
         }
@@ -206,7 +227,8 @@ impl Check {
                     .position(|(a, b)| a != b)
                     .unwrap_or(found.len().min(expected.len()));
                 format!(
-                    "revision {revision} of {newest}: pair {at} is {:?}, should be {:?} ({} pairs, should be {})",
+                    "revision {revision} of {newest}: pair {at} is {:?}, expected {:?} ({} \
+                     pairs, expected {})",
                     found.get(at),
                     expected.get(at),
                     found.len(),
@@ -230,7 +252,10 @@ fn read(client: &mut Client, request: &pb::RangeRequest) -> Result<pb::RangeResp
     client.range(request)?.map_err(|status| Failure::Wrong(format!("{request:?} got {status:?}")))
 }
 
-/// Where an unanswered write is, found by its first value, which no other write has and no later one replaced.
+/// Returns the revision at which an unacknowledged write was applied, if it was.
+///
+/// The write is identified by its first value. That value is unique, and it cannot have been overwritten,
+/// because a client stops after its first unacknowledged write.
 fn applied_at(client: &mut Client, write: &Write) -> Result<Option<i64>, Failure> {
     let change = &write.changes[0];
     let request = pb::RangeRequest { key: change.key.clone(), ..pb::RangeRequest::default() };
@@ -238,7 +263,7 @@ fn applied_at(client: &mut Client, write: &Write) -> Result<Option<i64>, Failure
     Ok(kv.filter(|kv| Some(&kv.value) == change.value.as_ref()).map(|kv| kv.mod_revision))
 }
 
-/// Asks for alarms, raises or lowers NOSPACE.
+/// Sends an `Alarm` request that lists the alarms, or activates or deactivates NOSPACE.
 pub(super) fn set_alarm(
     server: &Server,
     action: pb::alarm_request::AlarmAction,

@@ -1,9 +1,10 @@
-//! The command lines and probes of those who start etcd for Kubernetes. Their URLs are `https` where they are `http`
-//! here, as long as there is no TLS.
+//! Checks that the server works with the command lines and probes that Kubernetes tools use for etcd.
 //!
-//! - kubeadm 1.37: `cmd/kubeadm/app/phases/etcd/local.go`, and what the kubelet asks of the pod;
-//! - envtest of controller-runtime: `pkg/internal/testing/controlplane/etcd.go`;
-//! - Kubernetes' integration tests: `test/integration/framework/etcd.go`.
+//! The command lines come from these sources, with `http` in place of `https`:
+//!
+//! - kubeadm 1.37: `cmd/kubeadm/app/phases/etcd/local.go`, and the kubelet's probes of that pod;
+//! - controller-runtime's envtest: `pkg/internal/testing/controlplane/etcd.go`;
+//! - the Kubernetes integration tests: `test/integration/framework/etcd.go`.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -17,28 +18,33 @@ use crate::harness::client::Client;
 use crate::harness::scratch::free_ports;
 use crate::harness::server::{Binary, START_MAX, STOP_MAX, Server, Site};
 
-use super::{Failure, Verdict, ensure};
+use super::targets::Targets;
+use super::{Failure, HANG_TIMEOUT, SHUTDOWN_TARGET, Verdict, ensure};
 
-/// Between two probes.
+/// The delay between readiness probes.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
-/// The shortest time that a kubelet gives a probe here; readiness and startup are the same.
+/// The target for the latency of a probe. It is the timeout that kubeadm configures for its probes.
 const PROBE_MAX: Duration = Duration::from_secs(15);
 
-/// Starts it in each of their ways.
-pub fn run(binary: &Binary) -> Verdict {
-    kubeadm(binary)?;
-    envtest(binary)?;
-    integration(binary)?;
-    Ok("kubeadm's pod, envtest, and the integration tests of Kubernetes".to_owned())
+/// Starts and probes the server in each of the three ways.
+///
+/// # Errors
+///
+/// Fails if the server does not become ready, gives a wrong response to a probe, or does not exit on SIGTERM.
+pub fn run(binary: &Binary, targets: &mut Targets) -> Verdict {
+    kubeadm(binary, targets)?;
+    envtest(binary, targets)?;
+    integration(binary, targets)?;
+    Ok("the command lines of kubeadm, envtest and the Kubernetes integration tests work".to_owned())
 }
 
-/// The static pod: probes on the port for metrics, clients on two addresses, and a restart by the kubelet with the same
-/// command line.
-fn kubeadm(binary: &Binary) -> Result<(), Failure> {
+/// Mimics kubeadm's static pod: probes on the metrics port, clients on two addresses, and a restart with the
+/// same command line.
+fn kubeadm(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
     let mut site = Site::new("kubeadm")?;
     let [metrics] = free_ports()?;
     let probes = Target::Tcp(([127, 0, 0, 1], metrics).into());
-    // 127.0.0.2 stands for the address of the host.
+    // 127.0.0.2 stands in for the node's address.
     let host = SocketAddr::from(([127, 0, 0, 2], site.client().port()));
     let peer = SocketAddr::from(([127, 0, 0, 2], site.peer().port()));
     let flags = [
@@ -54,38 +60,42 @@ fn kubeadm(binary: &Binary) -> Result<(), Failure> {
         "--snapshot-count=10000".to_owned(),
         "--watch-progress-notify-interval=5s".to_owned(),
     ];
+    let mut slowest_probe = Duration::ZERO;
     for life in ["first", "second"] {
         let mut server = Server::launch_alone(binary, site, &flags)?;
         ready(&mut server, &probes, "/readyz")?;
         for (path, says) in [
             ("/livez", "ok"),
-            // kubeadm before 1.34.
+            // kubeadm used these two probes before version 1.34.
             ("/health?exclude=NOSPACE&serializable=true", r#""health":"true""#),
             ("/health?serializable=false", r#""health":"true""#),
             ("/metrics", "etcd_server_has_leader 1"),
         ] {
+            let begun = Instant::now();
             probes.ask(path)?.must(path, 200, says)?;
+            slowest_probe = slowest_probe.max(begun.elapsed());
         }
         Target::Tcp(host).ask("/version")?.must("/version", 200, r#""etcdserver":"3.6."#)?;
         for address in [host, server.client()] {
             let put = Client::open(address)?.put(b"/registry/health", life.as_bytes())?;
-            ensure(put.is_ok(), || format!("a put through {address} in the {life} life: {put:?}"))?;
+            ensure(put.is_ok(), || format!("put through {address} failed in the {life} run: {put:?}"))?;
         }
-        site = stop(server)?;
+        site = stop(server, targets)?;
     }
+    targets.at_most("slowest probe", slowest_probe, PROBE_MAX);
     Ok(())
 }
 
-/// It looks into `--help` before it starts, and takes /health for ready.
-fn envtest(binary: &Binary) -> Result<(), Failure> {
+/// Mimics envtest, which searches `--help` for `--unsafe-no-fsync` and then polls `/health`.
+fn envtest(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
     let help = binary.run(&["--help"], START_MAX)?;
     let mut lines = help.output.iter().map(|line| line.trim_start());
     ensure(help.status.success() && lines.any(|line| line.starts_with("--unsafe-no-fsync")), || {
-        format!("--help, {}, shows no line of --unsafe-no-fsync", help.status)
+        format!("--help ({}) does not list --unsafe-no-fsync", help.status)
     })?;
     let mut site = Site::new("envtest")?;
     let client = Target::Tcp(site.client());
-    // It makes the directory, of mode 0700.
+    // envtest creates the data directory itself, with mode 0700.
     let dir = site.scratch().path().to_owned();
     let flags = [
         format!("--advertise-client-urls=http://{}", site.client()),
@@ -96,12 +106,13 @@ fn envtest(binary: &Binary) -> Result<(), Failure> {
     ];
     let mut server = Server::launch_alone(binary, site, &flags)?;
     ready(&mut server, &client, "/health")?;
-    stop(server)?;
+    stop(server, targets)?;
     Ok(())
 }
 
-/// Flags with one dash and two words, a socket in the data directory, and port 0.
-fn integration(binary: &Binary) -> Result<(), Failure> {
+/// Mimics the integration tests: flag values as separate arguments, a flag with a single dash, a Unix socket
+/// inside the data directory, and port 0.
+fn integration(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
     let mut site = Site::new("integration")?;
     let dir = site.scratch().path().to_owned();
     let socket = dir.join("etcd.sock");
@@ -122,11 +133,11 @@ fn integration(binary: &Binary) -> Result<(), Failure> {
     .map(str::to_owned);
     let mut server = Server::launch_alone(binary, site, &flags)?;
     ready(&mut server, &Target::Unix(socket), "/health")?;
-    stop(server)?;
+    stop(server, targets)?;
     Ok(())
 }
 
-/// Waits until a probe is answered with 200, as all of them do.
+/// Polls `path` until it returns status 200.
 fn ready(server: &mut Server, target: &Target, path: &str) -> Result<(), Failure> {
     let begun = Instant::now();
     loop {
@@ -135,20 +146,28 @@ fn ready(server: &mut Server, target: &Target, path: &str) -> Result<(), Failure
             return Ok(());
         }
         ensure(begun.elapsed() < START_MAX && server.is_running(), || {
-            format!("{target} {path} never said 200: {answer:?}\n{}", server.log().join("\n"))
+            format!("{target} {path} never returned 200: {answer:?}\n{}", server.log().join("\n"))
         })?;
         thread::sleep(PROBE_PAUSE);
     }
 }
 
-fn stop(server: Server) -> Result<Site, Failure> {
+/// Sends SIGTERM and checks that the server terminates by that signal.
+fn stop(server: Server, targets: &mut Targets) -> Result<Site, Failure> {
+    let begun = Instant::now();
     let (status, site) = server.terminate()?;
+    targets.at_most("shutdown time", begun.elapsed(), SHUTDOWN_TARGET);
     let signal = status.and_then(|status| status.signal());
-    ensure(signal == Some(15), || format!("SIGTERM gave {status:?}, should be death by it in {STOP_MAX:?}"))?;
+    ensure(signal == Some(15), || {
+        format!(
+            "expected termination by SIGTERM within {STOP_MAX:?}, got \
+                                           {status:?}"
+        )
+    })?;
     Ok(site)
 }
 
-/// Where probes go.
+/// The address that probes are sent to.
 enum Target {
     Tcp(SocketAddr),
     Unix(PathBuf),
@@ -159,12 +178,12 @@ impl Target {
         match self {
             Target::Tcp(address) => {
                 let stream = TcpStream::connect(address)?;
-                stream.set_read_timeout(Some(PROBE_MAX))?;
+                stream.set_read_timeout(Some(HANG_TIMEOUT))?;
                 exchange(stream, path)
             }
             Target::Unix(name) => {
                 let stream = UnixStream::connect(name)?;
-                stream.set_read_timeout(Some(PROBE_MAX))?;
+                stream.set_read_timeout(Some(HANG_TIMEOUT))?;
                 exchange(stream, path)
             }
         }
@@ -180,7 +199,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// What a probe heard.
+/// The status code and full text of an HTTP response.
 #[derive(Debug)]
 struct Answer {
     code: u16,
@@ -190,7 +209,7 @@ struct Answer {
 impl Answer {
     fn must(&self, path: &str, code: u16, says: &str) -> Result<(), Failure> {
         ensure(self.code == code && self.text.contains(says), || {
-            format!("{path} should be {code} and say {says:?}: {self:?}")
+            format!("expected {code} with {says:?} from {path}, got {self:?}")
         })
     }
 }
@@ -200,6 +219,6 @@ fn exchange(mut stream: impl Read + Write, path: &str) -> io::Result<Answer> {
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
     let code = text.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let code = code.ok_or_else(|| io::Error::other(format!("no HTTP answer: {text:?}")))?;
+    let code = code.ok_or_else(|| io::Error::other(format!("malformed HTTP response: {text:?}")))?;
     Ok(Answer { code, text })
 }

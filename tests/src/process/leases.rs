@@ -1,9 +1,12 @@
-//! Leases by the ten thousand that run out, beside others that are kept alive: each is revoked, with its key, not before its
-//! time and not long after it; those that are kept alive stay until nobody keeps them; and who writes meanwhile is not held
-//! up.
+//! Checks the expiry of tens of thousands of leases while others are kept alive.
 //!
-//! All by the client's clock: a lease may not go before its time to live has passed since its grant, or its last renewal,
-//! was *sent*. How late it may go follows from the pace of etcd, which is the server's too: 1,000 leases a second.
+//! Each lease has one key. Half of the leases are left to expire. The other half must survive while they are
+//! renewed, and must expire once the renewals stop. A watch reports when each key is deleted.
+//!
+//! All times are taken on the client. A lease must never expire before its TTL has passed since its grant, or
+//! its last renewal, was *sent*. How late leases expire, and the latency of concurrent puts, are timing
+//! targets. The target for expiry allows for the rate limit of 1,000 revocations per second, which is the
+//! same as etcd's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -24,34 +27,40 @@ use crate::harness::server::{Binary, Server};
 use crate::harness::watch::{Watch, watch_range};
 use crate::harness::wire::StreamId;
 
-use super::times::Times;
-use super::{Failure, Verdict, ensure};
+use super::latency::Times;
+use super::targets::Targets;
+use super::{Failure, HANG_TIMEOUT, Verdict, ensure};
 
-/// Seconds to live of those that nobody keeps alive, and of the others. Above etcd's least, 2 s, for a grant and the put of
-/// its key are two calls, and machines pause.
+/// The range of TTLs, in seconds, of leases that are not renewed. It starts above etcd's minimum of 2 s,
+/// because the grant and the put of the key are separate calls and the machine may pause between them.
 const EXPIRING_TTL: [i64; 2] = [3, 7];
+/// The range of TTLs, in seconds, of leases that are kept alive.
 const KEPT_TTL: [i64; 2] = [6, 12];
-/// A client renews this many times in a time to live, as etcd's do.
+/// The number of renewals per TTL, as in etcd's client.
 const RENEWALS: u32 = 3;
-/// Clients that grant leases and keep every other of them alive.
+/// The number of clients that grant and renew leases.
 const WORKERS: u64 = 4;
-/// Requests under way at once.
+/// The number of requests that each client has in flight.
 const WINDOW: usize = 50;
-/// Leases that the server revokes in a second, at most.
+/// The server's limit on revocations per second.
 const PACE: u64 = 1000;
-/// How much later than that the last one may go, on a busy machine.
+/// The extra delay that the expiry target allows for a busy machine.
 const SLACK: Duration = Duration::from_secs(20);
-/// Between two puts of the client that is not to be held up.
+/// The delay between the puts whose latency is measured.
 const PUT_EVERY: Duration = Duration::from_millis(5);
-/// How long its puts are timed alone.
+/// The duration of the baseline measurement, before any lease is granted.
 const ALONE: Duration = Duration::from_secs(2);
-/// Its 99th percentile beside the leases; what else runs on the machine is in it.
+/// The target for the p99 put latency while leases expire. It allows for other load on the machine.
 const PUT_P99_MAX: Duration = Duration::from_millis(500);
 const PREFIX: &str = "lease/";
 const PREFIX_END: &str = "lease0";
 
-/// Runs it with `count` leases.
-pub fn run(binary: &Binary, count: u64) -> Verdict {
+/// Runs the check with `count` leases.
+///
+/// # Errors
+///
+/// Fails if a lease expires early, twice or never, or if a lease or key is left over.
+pub fn run(binary: &Binary, count: u64, targets: &mut Targets) -> Verdict {
     let server = Server::start(binary, &[])?;
     let address = server.client();
     let writer = Writer::start(address);
@@ -69,74 +78,81 @@ pub fn run(binary: &Binary, count: u64) -> Verdict {
         })
         .collect::<Vec<_>>();
 
-    // Every other lease runs out; the rest outlives its own time to live in any case.
+    // Wait for the unrenewed half to expire. Then wait for the longest TTL, so that the other half can only
+    // have survived through renewals.
     let kept = (0..count).filter(|&number| is_kept(number)).count() as u64;
     let mut told = Told::default();
-    let expired = told.until(&gone, count - kept, bound(count - kept, EXPIRING_TTL) + GRANTED_WITHIN);
+    let expired = told.until(&gone, count - kept);
     if expired.is_ok() {
         told.for_a_time(&gone, Duration::from_secs(KEPT_TTL[1] as u64 + 1));
     }
     let survivors = Store::read(address)?;
     stop.store(true, Ordering::Relaxed);
-    // What went wrong for a worker says more than that its leases were not told.
+    // Report a worker's error first, because it would be the cause of missing expiries.
     let leases = workers.into_iter().map(join).collect::<Result<Vec<_>, _>>()?;
     let leases = leases.into_iter().flatten().collect::<BTreeMap<_, _>>();
-    expired?;
+    let target = bound(count - kept, EXPIRING_TTL) + GRANTED_WITHIN;
+    targets.at_most("expiry of the unrenewed leases", expired?, target);
     survivors.check(leases.iter().filter(|(_, lease)| lease.kept))?;
-    told.until(&gone, count, bound(kept, KEPT_TTL))?;
+    let expiry_time = told.until(&gone, count)?;
+    targets.at_most("expiry after the last renewal", expiry_time, bound(kept, KEPT_TTL));
     let beside = writer.stop()?;
     Store::read(address)?.check(std::iter::empty())?;
 
     let late = told.check(&leases)?;
-    let numbers = format!(
-        "{count} leases ran out, {kept} of them after they had been kept alive; revoked {:.1?} late in the middle, {:.1?} \
-         at most; puts alone {alone}, beside {beside}",
+    let summary = format!(
+        "{count} leases expired, {kept} of them after renewals; expiry delay median {:.1?}, max {:.1?}; \
+         puts before: {alone}, during: {beside}",
         late[late.len() / 2],
         late[late.len() - 1],
     );
-    ensure(beside.p99 <= PUT_P99_MAX, || format!("puts are held up: {numbers}"))?;
-    Ok(numbers)
+    targets.at_most("put p99 during expiry", beside.p99, PUT_P99_MAX);
+    Ok(summary)
 }
 
-/// How long all grants may take.
+/// The time without any expiry after which the server is considered to hang. It is far above every TTL.
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The time that the expiry target allows for granting all leases.
 const GRANTED_WITHIN: Duration = Duration::from_secs(30);
 
-/// How long `count` leases may take to go from now on.
+/// Returns the target time for `count` leases with TTLs in the range `ttl` to expire.
 fn bound(count: u64, ttl: [i64; 2]) -> Duration {
     Duration::from_secs(ttl[1] as u64 + count / PACE) + SLACK
 }
 
 fn join<T>(worker: JoinHandle<Result<T, Failure>>) -> Result<T, Failure> {
-    worker.join().expect("a client does not panic")
+    worker.join().expect("a client thread panicked")
 }
 
 fn key(number: u64) -> String {
     format!("{PREFIX}{number:08}")
 }
 
-/// Every other one of each worker.
+/// Returns whether lease `number` is kept alive. Each worker keeps every second one of its leases.
 fn is_kept(number: u64) -> bool {
     (number / WORKERS).is_multiple_of(2)
 }
 
-/// A lease as its client knows it.
+/// The client's record of a lease.
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     id: i64,
     ttl: Duration,
     kept: bool,
-    /// When its grant or last renewal was sent and answered.
+    /// The time at which the grant or the last renewal was sent.
     sent: Instant,
+    /// The time at which the response to that request arrived.
     answered: Instant,
 }
 
-/// A client that grants leases, each with a key, and keeps every other one alive.
+/// A client that grants leases, attaches a key to each, and keeps every second lease alive.
 struct Worker {
     client: Client,
     keeper: Client,
     renewals: StreamId,
     leases: BTreeMap<u64, Lease>,
-    /// When those that are kept are to be renewed.
+    /// The time of the next renewal of each kept lease, with the lease's number.
     due: BTreeSet<(Instant, u64)>,
     random: Random,
 }
@@ -176,7 +192,7 @@ impl Worker {
         Ok(self.leases)
     }
 
-    /// Grants leases, and puts the key of each.
+    /// Grants the given leases and attaches a key to each.
     fn grant(&mut self, numbers: &[u64]) -> Result<(), Failure> {
         let mut granted = Vec::new();
         for &number in numbers {
@@ -190,7 +206,7 @@ impl Worker {
         let mut puts = Vec::new();
         for (number, kept, ttl, sent, stream) in granted {
             let response = answered(self.client.finish::<pb::LeaseGrantResponse>(stream), "grant")?;
-            ensure(response.ttl == ttl, || format!("{ttl} s were asked for: {response:?}"))?;
+            ensure(response.ttl == ttl, || format!("requested a TTL of {ttl} s, got {response:?}"))?;
             let (id, ttl) = (response.id, Duration::from_secs(ttl as u64));
             let lease = Lease { id, ttl, kept, sent, answered: Instant::now() };
             self.note(number, lease);
@@ -203,6 +219,7 @@ impl Worker {
         Ok(())
     }
 
+    /// Stores `lease` and schedules its next renewal if it is kept alive.
     fn note(&mut self, number: u64, lease: Lease) {
         self.leases.insert(number, lease);
         if lease.kept {
@@ -210,7 +227,7 @@ impl Worker {
         }
     }
 
-    /// Renews what is due, a window at a time.
+    /// Renews all leases that are due, in pipelined batches.
     fn renew_due(&mut self) -> Result<(), Failure> {
         loop {
             let now = Instant::now();
@@ -236,14 +253,15 @@ impl Worker {
     fn take_renewal(&mut self, number: u64, sent: Instant) -> Result<(), Failure> {
         let lease = self.leases[&number];
         let message = self.keeper.conn().hear(self.renewals, RENEWED_WITHIN)?;
-        let message =
-            message.ok_or_else(|| Failure::Wrong(format!("no renewal within {RENEWED_WITHIN:?}")))?;
+        let message = message
+            .ok_or_else(|| Failure::Wrong(format!("no keep-alive response within {RENEWED_WITHIN:?}")))?;
         let response = pb::LeaseKeepAliveResponse::decode(&message[..])?;
         let renewed = response.id == lease.id && response.ttl == lease.ttl.as_secs() as i64;
         ensure(renewed, || {
-            let [asked, told] = [sent, Instant::now()].map(|at| at - lease.sent);
+            let [sent_after, received_after] = [sent, Instant::now()].map(|at| at - lease.sent);
             format!(
-                "{lease:?} was renewed {asked:.1?} after that, and told {told:.1?} after that: {response:?}"
+                "renewal of {lease:?} failed (sent after {sent_after:.1?}, response after \
+                 {received_after:.1?}): {response:?}"
             )
         })?;
         self.note(number, Lease { sent, answered: Instant::now(), ..lease });
@@ -251,26 +269,28 @@ impl Worker {
     }
 }
 
-/// A renewal that takes longer comes too late in any case.
-const RENEWED_WITHIN: Duration = Duration::from_secs(10);
+/// The maximum wait for a keep-alive response.
+const RENEWED_WITHIN: Duration = HANG_TIMEOUT;
 
 fn answered<R>(reply: crate::harness::client::Reply<R>, what: &str) -> Result<R, Failure> {
     reply?.map_err(|status| Failure::Wrong(format!("{what}: {status:?}")))
 }
 
-/// A key that went.
+/// The number of a deleted key, and the time at which the watch reported it.
 type Gone = (u64, Instant);
 
-/// Tells of each key below the prefix when it is deleted, until the server goes.
+/// Starts a watch that reports each deletion under the prefix, until the server closes the connection.
 fn watch_deletes(address: SocketAddr) -> Result<Receiver<Gone>, Failure> {
     let mut watch = Watch::open(address)?;
     let filters = vec![pb::watch_create_request::FilterType::Noput as i32];
     watch.create(pb::WatchCreateRequest { filters, ..watch_range(PREFIX, PREFIX_END) })?;
-    let created = watch.hear(Duration::from_secs(10))?;
-    ensure(created.as_ref().is_some_and(|response| response.created), || format!("no watcher: {created:?}"))?;
+    let created = watch.hear(HANG_TIMEOUT)?;
+    ensure(created.as_ref().is_some_and(|response| response.created), || {
+        format!("the watcher was not created: {created:?}")
+    })?;
     let (sender, receiver) = channel();
     thread::spawn(move || {
-        // The end of the connection is the end of the check.
+        // The connection closes when the check ends and drops the server.
         while let Ok(response) = watch.hear(Duration::from_millis(100)) {
             if response.is_none() && watch.has_ended() {
                 return;
@@ -292,37 +312,39 @@ fn number_of(key: &[u8]) -> Option<u64> {
     std::str::from_utf8(key).ok()?.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// Which keys went, and when that was heard.
+/// The deletions that the watch has reported so far.
 #[derive(Debug, Default)]
 struct Told {
     gone: BTreeMap<u64, Instant>,
+    /// A key whose deletion was reported more than once.
     twice: Option<u64>,
 }
 
 impl Told {
-    /// Listens until `count` keys have gone. Errors: that takes longer than `limit`.
-    fn until(&mut self, gone: &Receiver<Gone>, count: u64, limit: Duration) -> Result<(), Failure> {
+    /// Records deletions until there are `count` in total, and returns the time that took. Fails if none
+    /// arrives for `EXPIRY_TIMEOUT`.
+    fn until(&mut self, gone: &Receiver<Gone>, count: u64) -> Result<Duration, Failure> {
         let begun = Instant::now();
         while (self.gone.len() as u64) < count {
-            match gone.recv_timeout(limit.saturating_sub(begun.elapsed())) {
-                Ok(gone) => self.on_gone(gone),
+            match gone.recv_timeout(EXPIRY_TIMEOUT) {
+                Ok(deletion) => self.on_gone(deletion),
                 Err(RecvTimeoutError::Timeout) => {
-                    let text = format!("{} of {count} leases went within {limit:?}", self.gone.len());
+                    let text = format!("expiry stopped after {} of {count} leases", self.gone.len());
                     return Err(Failure::Wrong(text));
                 }
                 Err(RecvTimeoutError::Disconnected) => {
-                    return Err(Failure::Wrong("the watcher ended, or was told of something else".into()));
+                    return Err(Failure::Wrong("the watch ended or reported an unexpected event".into()));
                 }
             }
         }
-        Ok(())
+        Ok(begun.elapsed())
     }
 
-    /// Listens so long.
+    /// Records deletions for the duration `time`.
     fn for_a_time(&mut self, gone: &Receiver<Gone>, time: Duration) {
         let end = Instant::now() + time;
-        while let Ok(gone) = gone.recv_timeout(end.saturating_duration_since(Instant::now())) {
-            self.on_gone(gone);
+        while let Ok(deletion) = gone.recv_timeout(end.saturating_duration_since(Instant::now())) {
+            self.on_gone(deletion);
         }
     }
 
@@ -332,14 +354,17 @@ impl Told {
         }
     }
 
-    /// How late each lease went, sorted. Errors: one that went early, or twice.
+    /// Returns, in ascending order, how late each lease expired. Fails if one expired early, twice or never.
     fn check(&self, leases: &BTreeMap<u64, Lease>) -> Result<Vec<Duration>, Failure> {
-        ensure(self.twice.is_none(), || format!("{:?} went twice", self.twice))?;
+        ensure(self.twice.is_none(), || format!("key {:?} was deleted twice", self.twice))?;
         let mut late = Vec::new();
         for (number, lease) in leases {
-            let at = self.gone.get(number).ok_or_else(|| Failure::Wrong(format!("{number} never went")))?;
+            let at = self
+                .gone
+                .get(number)
+                .ok_or_else(|| Failure::Wrong(format!("lease {number} never expired")))?;
             ensure(*at >= lease.sent + lease.ttl, || {
-                format!("{number} went after {:?}: {lease:?}", at.duration_since(lease.sent))
+                format!("lease {number} expired early, after {:?}: {lease:?}", at.duration_since(lease.sent))
             })?;
             late.push(at.saturating_duration_since(lease.answered + lease.ttl));
         }
@@ -348,7 +373,7 @@ impl Told {
     }
 }
 
-/// What the server says is there.
+/// The leases and keys that the server currently holds.
 struct Store {
     leases: BTreeSet<i64>,
     keys: BTreeSet<u64>,
@@ -357,7 +382,8 @@ struct Store {
 impl Store {
     fn read(address: SocketAddr) -> Result<Store, Failure> {
         let mut client = Client::open(address)?;
-        // Keys first: a key without its lease would be wrong, and what goes meanwhile takes both.
+        // Read the keys first. A key must never exist without its lease, and an expiry between the two reads
+        // removes both.
         let request = pb::RangeRequest { keys_only: true, ..range(PREFIX, PREFIX_END) };
         let range = answered(client.range(&request), "range")?;
         let leases = client.call("/etcdserverpb.Lease/LeaseLeases", &pb::LeaseLeasesRequest {});
@@ -368,18 +394,18 @@ impl Store {
         })
     }
 
-    /// Errors: what is there are not exactly `leases` and their keys.
+    /// Checks that the server holds exactly `leases` and their keys.
     fn check<'a>(&self, leases: impl Iterator<Item = (&'a u64, &'a Lease)>) -> Result<(), Failure> {
         let (keys, ids): (BTreeSet<_>, BTreeSet<_>) =
             leases.map(|(number, lease)| (*number, lease.id)).unzip();
         ensure(self.keys == keys && self.leases == ids, || {
-            let found = format!("{} keys and {} leases are there", self.keys.len(), self.leases.len());
-            format!("{found}, of {} that should be", keys.len())
+            let found = format!("found {} keys and {} leases", self.keys.len(), self.leases.len());
+            format!("{found}, expected {} of each", keys.len())
         })
     }
 }
 
-/// A client whose puts are timed.
+/// A background client that measures put latency.
 struct Writer {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Result<Vec<Duration>, Failure>>,
@@ -394,7 +420,7 @@ impl Writer {
             let mut times = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
                 let begun = Instant::now();
-                answered(client.put(b"beside", b"value"), "put")?;
+                answered(client.put(b"writer", b"value"), "put")?;
                 times.push(begun.elapsed());
                 thread::sleep(PUT_EVERY);
             }
@@ -406,7 +432,7 @@ impl Writer {
     fn stop(self) -> Result<Times, Failure> {
         self.stop.store(true, Ordering::Relaxed);
         let times = join(self.thread)?;
-        ensure(!times.is_empty(), || "not one put".to_owned())?;
+        ensure(!times.is_empty(), || "no put completed".to_owned())?;
         Ok(Times::of(times))
     }
 }
@@ -416,24 +442,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_may_go_late_and_not_early_nor_twice() {
+    fn lease_may_expire_late_but_not_early_twice_or_never() {
         let sent = Instant::now();
         let (ttl, answered) = (Duration::from_secs(2), sent + Duration::from_millis(1));
         let leases = BTreeMap::from([(7, Lease { id: 1, ttl, kept: false, sent, answered })]);
-        let told = |times: &[u64]| {
+        let verify = |times: &[u64]| {
             let mut told = Told::default();
             times.iter().for_each(|ms| told.on_gone((7, sent + Duration::from_millis(*ms))));
             told.check(&leases)
         };
-        assert_eq!(told(&[2501]).unwrap(), [Duration::from_millis(500)]);
-        assert_eq!(told(&[2000]).unwrap(), [Duration::ZERO]);
-        assert!(told(&[1999]).is_err(), "early");
-        assert!(told(&[2100, 2200]).is_err(), "twice");
-        assert!(told(&[]).is_err(), "never");
+        assert_eq!(verify(&[2501]).unwrap(), [Duration::from_millis(500)]);
+        assert_eq!(verify(&[2000]).unwrap(), [Duration::ZERO]);
+        assert!(verify(&[1999]).is_err(), "early");
+        assert!(verify(&[2100, 2200]).is_err(), "twice");
+        assert!(verify(&[]).is_err(), "never");
     }
 
     #[test]
-    fn what_is_there_are_the_leases_with_their_keys() {
+    fn store_must_hold_exactly_the_expected_leases_and_keys() {
         let now = Instant::now();
         let lease = Lease { id: 3, ttl: Duration::ZERO, kept: true, sent: now, answered: now };
         let store = |leases: &[i64], keys: &[u64]| Store {

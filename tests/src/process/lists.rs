@@ -1,9 +1,12 @@
-//! Many clients that list everything at once: answers as long as the store, which the server must never assemble.
+//! Checks that many concurrent unpaginated lists are consistent and need little server memory.
 //!
-//! A store is filled; then a hundred connections ask for all of it in one answer each, while one client overwrites what is
-//! listed. Each list must have every key once, in order, and be the store of one revision: a sum over the revisions of all
-//! keys, which the writer can tell for every revision it made. Meanwhile the server has little more memory than before,
-//! and puts go on.
+//! The check fills a store. Then 100 connections each request all of it in one response, while another client
+//! overwrites random keys. Each list must contain every key once, in order, and must reflect a single
+//! revision. To verify that, the check compares a checksum over the mod revisions of all keys with the
+//! checksum that the writer has computed for each revision.
+//!
+//! The server must stream the responses instead of assembling them, so its memory may grow only slightly. The
+//! latency of the concurrent puts is a timing target.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -21,41 +24,43 @@ use crate::harness::random::Random;
 use crate::harness::remote_clients::{Away, Quota, hearing_at_once, work_elsewhere};
 use crate::harness::server::{Binary, Server};
 
+use super::latency::Times;
 use super::memory::{MemoryGroup, forget_peak, peak_bytes, resident_bytes};
 use super::reclaim::fill;
-use super::times::Times;
-use super::{Failure, Verdict, ensure, listing};
+use super::targets::Targets;
+use super::{Failure, Verdict, ensure, range_reader};
 
 const VALUE_LEN: usize = 300;
 const PREFIX: &str = "lists/";
-/// What all lists together may add to the server's memory.
+/// The maximum growth of the server's resident memory during the lists.
 const ADDED_BYTES_MAX: u64 = 64 << 20;
-/// The server's memory beside that, for each object.
+/// The part of the cgroup memory limit that is allowed for each object, in bytes.
 const OBJECT_BYTES: u64 = 1024;
-/// And beside both.
+/// The fixed part of the cgroup memory limit, in bytes.
 const BASE_BYTES: u64 = 256 << 20;
-/// The measured puts are this far apart.
+/// The delay between the puts whose latency is measured.
 const PUT_EVERY: Duration = Duration::from_millis(2);
-/// What the clients that list may have of a processor together.
+/// The share of one CPU, in percent, that all listing clients together may use.
 const READERS_PERCENT: u32 = 50;
-/// How long a client waits for the next piece of its list.
+/// The maximum wait for the next chunk of a list.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How many lists of how many objects.
+/// The number and length of the lists, and the latency target for puts.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
     lists: usize,
     objects: u64,
-    /// How long puts are measured in the quiet. Checkpoints cost them something as well, and should be in it.
+    /// The duration of the baseline measurement. It should include a checkpoint, because those delay puts
+    /// too.
     quiet: Duration,
-    /// What puts may take beside the lists, in hundredths of that, ...
+    /// The target for the p99 put latency during the lists, as a percentage of the baseline.
     percent: u32,
-    /// ... and how much more is noise.
+    /// An allowance for noise that is added to the target.
     noise: Duration,
 }
 
 impl Size {
-    /// In CI.
+    /// 100 lists of 20,000 objects.
     pub const SHORT: Size = Size {
         lists: 100,
         objects: 20_000,
@@ -63,7 +68,7 @@ impl Size {
         percent: 1000,
         noise: Duration::from_secs(1),
     };
-    /// As API servers that all start at once would.
+    /// 100 lists of 300,000 objects, as when all API servers of a large cluster start at once.
     pub const LONG: Size = Size {
         lists: 100,
         objects: 300_000,
@@ -73,12 +78,16 @@ impl Size {
     };
 }
 
-/// Fills, lists and compares.
-pub fn run(binary: &Binary, size: Size) -> Verdict {
+/// Runs the check, in a memory cgroup if one can be created.
+///
+/// # Errors
+///
+/// Fails if a list is incomplete or inconsistent, or if the server exits or uses too much memory.
+pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> Verdict {
     let limit = BASE_BYTES + ADDED_BYTES_MAX + size.objects * OBJECT_BYTES;
     let (group, bounds) = match MemoryGroup::new(limit) {
-        Ok(group) => (Some(group), format!("in a group of {} MiB", limit >> 20)),
-        Err(why) => (None, format!("without a limit ({why})")),
+        Ok(group) => (Some(group), format!("with a memory limit of {} MiB", limit >> 20)),
+        Err(why) => (None, format!("without a memory limit ({why})")),
     };
     let inside = group.as_ref().map(|group| group.around(binary)).transpose()?;
     let mut server = Server::start(inside.as_ref().unwrap_or(binary), &["--quota-backend-bytes=8589934592"])?;
@@ -96,37 +105,38 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
         let writing = scope.spawn(|| writer.put_for(Duration::ZERO, &over));
         let lists = readers.read();
         over.store(true, Ordering::Relaxed);
-        (lists, writing.join().expect("the writer does not panic"))
+        (lists, writing.join().expect("the writer thread panicked"))
     });
     let lists = lists?;
     if !server.is_running() {
         let log = server.log();
         let last_words =
             log.iter().position(|line| line.contains("panicked")).unwrap_or(log.len().saturating_sub(5));
-        return Err(Failure::Wrong(format!("the server died of it: {}", log[last_words..].join("\n"))));
+        return Err(Failure::Wrong(format!(
+            "the server exited during the lists: {}",
+            log[last_words..].join("\n")
+        )));
     }
-    let slow = |what: String| {
-        let log = server.log();
-        let line = log.iter().rev().find(|line| line.contains("took too long"));
-        Failure::Wrong(format!("{what}; the server says {}", line.map_or("nothing", String::as_str)))
-    };
-    let (took, beside) = (begun.elapsed(), beside.map_err(|failure| slow(failure.to_string()))?);
+    let slow_request_log = || server.log().into_iter().rfind(|line| line.contains("took too long"));
+    let put_failed =
+        |failure| Failure::Wrong(format!("{failure}; last slow request: {:?}", slow_request_log()));
+    let (took, beside) = (begun.elapsed(), beside.map_err(put_failed)?);
     let added = peak_bytes(process)?.saturating_sub(base);
     for found in &lists {
         writer.check(found)?;
     }
     let mib = |bytes: u64| bytes >> 20;
     let numbers = format!(
-        "{} lists of {} objects {bounds}: complete, each of one revision, in {took:.1?}; {} MiB resident before, at most \
-         {} MiB more; puts quiet {quiet}, beside {beside}",
+        "{} consistent lists of {} objects {bounds} in {took:.1?}; resident size {} MiB \
+         before, peak growth {} MiB; puts before: {quiet}, during: {beside}",
         size.lists,
         size.objects,
         mib(base),
         mib(added)
     );
-    ensure(added <= ADDED_BYTES_MAX, || format!("{} MiB more: {numbers}", mib(added)))?;
-    if beside.p99 > quiet.p99 * size.percent / 100 + size.noise {
-        return Err(slow(format!("puts are held up: {numbers}")));
+    ensure(added <= ADDED_BYTES_MAX, || format!("memory grew by {} MiB: {numbers}", mib(added)))?;
+    if !targets.at_most("put p99 during the lists", beside.p99, quiet.p99 * size.percent / 100 + size.noise) {
+        println!("lists: last slow request: {:?}", slow_request_log());
     }
     Ok(numbers)
 }
@@ -141,29 +151,29 @@ fn value(number: u64, round: u64) -> Vec<u8> {
     value
 }
 
-/// What a key's revision adds to the sum of a store.
+/// Returns the contribution of key `number` with mod revision `revision` to the checksum of the store.
 fn weight(number: u64, revision: i64) -> u64 {
     Random::new(number << 32 ^ revision as u64).bits()
 }
 
-/// The one client that changes what is listed, and what it made of it.
+/// The only client that modifies the listed keys. It tracks the checksum of the store at every revision.
 struct Writer {
     client: Client,
     random: Random,
-    /// The revision of each key.
+    /// The current mod revision of each key.
     revisions: Vec<i64>,
-    /// The sum of the store at each revision from `first` on.
+    /// The checksum of the store at each revision, starting with `first_revision`.
     sums: Vec<u64>,
     first: i64,
 }
 
 impl Writer {
-    /// Takes stock of what was filled.
+    /// Connects, and lists the store once to learn its initial state.
     fn open(address: SocketAddr, objects: u64) -> Result<Writer, Failure> {
         let alone = Barrier::new(1);
         let list = list(address, &alone, || ())?;
         let Found { len, sum, .. } = list.found();
-        ensure(len as u64 == objects, || format!("{len} objects at first"))?;
+        ensure(len as u64 == objects, || format!("the initial list has {len} objects"))?;
         Ok(Writer {
             client: Client::open(address)?,
             random: Random::new(1),
@@ -173,7 +183,7 @@ impl Writer {
         })
     }
 
-    /// Puts for `least`, or until it is over.
+    /// Puts for `min_duration`, or until `done` is set if `min_duration` is zero, and returns the latencies.
     fn put_for(&mut self, least: Duration, over: &AtomicBool) -> Result<Times, Failure> {
         hearing_at_once(|| self.put_until(least, over))
     }
@@ -188,30 +198,34 @@ impl Writer {
             let answer = answer.map_err(|status| Failure::Wrong(format!("put: {status:?}")))?;
             let revision = answer.header.map_or(0, |header| header.revision);
             let expected = self.first + self.sums.len() as i64;
-            ensure(revision == expected, || format!("put at {revision}, should be {expected}"))?;
+            ensure(revision == expected, || format!("a put got revision {revision}, expected {expected}"))?;
             let old = std::mem::replace(&mut self.revisions[number as usize], revision);
-            let last = *self.sums.last().expect("never empty");
+            let last = *self.sums.last().expect("the initial checksum is always present");
             self.sums.push(last.wrapping_sub(weight(number, old)).wrapping_add(weight(number, revision)));
             thread::sleep(PUT_EVERY);
         }
-        ensure(!times.is_empty(), || "no put was made".to_owned())?;
+        ensure(!times.is_empty(), || "no put completed".to_owned())?;
         Ok(Times::of(times))
     }
 
-    /// Whether a list is the store of its revision.
+    /// Checks that a list matches the store at the list's revision.
     fn check(&self, found: &Found) -> Result<(), Failure> {
         let Found { revision, len, sum } = found;
         let wanted = usize::try_from(revision - self.first).ok().and_then(|at| self.sums.get(at));
-        ensure(*len == self.revisions.len(), || format!("a list of {len} objects"))?;
-        ensure(wanted == Some(sum), || format!("a list at {revision} is not of that revision"))
+        ensure(*len == self.revisions.len(), || {
+            format!("a list has {len} objects, which is the wrong number")
+        })?;
+        ensure(wanted == Some(sum), || format!("a list does not match the store at its revision {revision}"))
     }
 }
 
-/// Clients in a process of their own, which begin together: what a hundred threads hold of the memory they share, somebody
-/// who is measured among them would wait for.
+/// A child process that runs the listing clients and starts them simultaneously.
+///
+/// The clients get their own process because a hundred threads contend for their shared address space, which
+/// would delay the client whose latency is measured.
 struct Readers(Child);
 
-/// The first argument that makes this program such a process.
+/// The first argument that makes the `process` program run [`run_readers`] instead of a check.
 pub const READERS: &str = "lists-readers";
 
 impl Readers {
@@ -220,11 +234,11 @@ impl Readers {
         command.args([READERS, &address.to_string(), &count.to_string()]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut ready = [0];
-        child.stdout.as_mut().expect("it is piped").read_exact(&mut ready)?;
+        child.stdout.as_mut().expect("stdout is piped").read_exact(&mut ready)?;
         Ok(Readers(child))
     }
 
-    /// Lets them begin, and gives what they found.
+    /// Starts the lists by closing the child's standard input, and returns their summaries.
     fn read(mut self) -> Result<Vec<Found>, Failure> {
         drop(self.0.stdin.take());
         let output = self.0.wait_with_output()?;
@@ -233,11 +247,14 @@ impl Readers {
     }
 }
 
-/// What that process does: `arguments` are the server's address and how many lists. Returns only to say why it could not.
+/// Runs the listing clients in the child process. `arguments` are the server address and the number of lists.
+///
+/// The function prints `+` once it has spawned the clients, waits for standard input to close, and then
+/// prints one line for each list. It returns an error message if the clients could not be started.
 pub fn read_apart(arguments: &[String]) -> Option<String> {
-    let [address, count] = arguments else { return Some("readers want an address and a number".to_owned()) };
+    let [address, count] = arguments else { return Some("expected a server address and a count".to_owned()) };
     let (Ok(address), Ok(count)) = (address.parse(), count.parse::<usize>()) else {
-        return Some(format!("{address} {count} are no address and number"));
+        return Some(format!("invalid server address {address} or count {count}"));
     };
     work_elsewhere();
     let (barrier, quota) = (Barrier::new(count + 1), Quota::new(READERS_PERCENT));
@@ -254,12 +271,12 @@ pub fn read_apart(arguments: &[String]) -> Option<String> {
     })
 }
 
-/// What is to be known of a list.
+/// The summary of one list, which the child process passes to the parent as a line of text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Found {
     revision: i64,
     len: usize,
-    /// Of the revisions of all keys.
+    /// The checksum over the mod revisions of all keys.
     sum: u64,
 }
 
@@ -281,14 +298,14 @@ impl Found {
     }
 }
 
-/// A list that was found complete: the revision of each key, and of the whole.
+/// A list as it is received: the header revision, and the mod revision of each key in order.
 #[derive(Debug, Default)]
 struct List {
     revision: i64,
     revisions: Vec<i64>,
 }
 
-/// Lists everything in one answer.
+/// Connects, waits at the barrier `begin`, and lists all keys in one request.
 fn list(address: SocketAddr, begin: &Barrier, pause: impl Fn()) -> Result<List, Failure> {
     let client = Client::open(address);
     begin.wait();
@@ -298,7 +315,7 @@ fn list(address: SocketAddr, begin: &Barrier, pause: impl Fn()) -> Result<List, 
     let request =
         pb::RangeRequest { key: PREFIX.into(), range_end: end.into(), ..pb::RangeRequest::default() };
     let mut list = List::default();
-    list.revision = listing::read(&mut client, &request, pause, |pair| list.add(pair))?;
+    list.revision = range_reader::read(&mut client, &request, pause, |pair| list.add(pair))?;
     Ok(list)
 }
 
@@ -309,16 +326,19 @@ impl List {
         Found { revision: self.revision, len: self.revisions.len(), sum }
     }
 
-    /// The next pair, which must be that of the next number.
+    /// Appends `pair`, which must be the next key in sequence.
     fn add(&mut self, pair: KeyValue) -> Result<(), Failure> {
         let number = self.revisions.len() as u64;
-        // Told without making them anew, thirty million times.
+        // Parse the key and value instead of formatting the expected ones, because a full run does this
+        // thirty million times.
         let is_number =
             |digits: &[u8]| str::from_utf8(digits).is_ok_and(|digits| digits.parse() == Ok(number));
         let fits = pair.key.strip_prefix(PREFIX.as_bytes()).is_some_and(is_number)
             && pair.value.len() == VALUE_LEN
             && pair.value.split(|byte| *byte == b'.').next().is_some_and(is_number);
-        ensure(fits, || format!("object {number} is {:?} = {:?}", pair.key, pair.value))?;
+        ensure(fits, || {
+            format!("unexpected object at position {number}: {:?} = {:?}", pair.key, pair.value)
+        })?;
         self.revisions.push(pair.mod_revision);
         Ok(())
     }

@@ -1,4 +1,7 @@
-//! Clients that write until the server goes away, and remember what was acknowledged and what was not.
+//! A write load for the durability checks (`kill9`, `copies` and `power`).
+//!
+//! Each client writes until it is stopped or the server goes away, and records which writes were acknowledged
+//! and which have an unknown outcome. The checks build a [`Model`](super::model::Model) from these records.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,43 +17,45 @@ use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::random::Random;
 
 use super::model::Change;
-use super::monotonic_ns;
+use super::{Failure, HANG_TIMEOUT, ensure, monotonic_ns, wait_until};
 
-/// Keys of a slot. Each client writes keys of its own, so that its last write to a key is the last one.
+/// The number of keys in each slot. A slot is one position in a client's pipeline and has its own keys, so no
+/// two writes in flight touch the same key.
 const KEYS_PER_SLOT: u64 = 20;
-/// Requests under way at once, as clients do that pipeline.
+/// The number of requests that each client has in flight, which is also its number of slots.
 const WINDOW: usize = 8;
 
-/// A write that was sent.
+/// A transaction that a client has sent.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// What it changes.
+    /// The puts and deletes of the transaction. The first is a put of a unique value.
     pub changes: Vec<Change>,
 }
 
-/// A write and its answer.
+/// A write that the server has acknowledged.
 #[derive(Clone, Debug)]
 pub struct Acknowledged {
-    /// The answer's revision.
+    /// The revision in the response header.
     pub revision: i64,
-    /// When it was here, in nanoseconds of CLOCK_MONOTONIC.
+    /// The time at which the response arrived, in nanoseconds of `CLOCK_MONOTONIC`.
     pub at: u64,
-    /// What was written.
+    /// The write itself.
     pub write: Write,
 }
 
-/// What became of a client's writes.
+/// The outcomes of one client's writes.
 #[derive(Debug, Default)]
 pub struct Written {
-    /// Acknowledged, in the order sent.
+    /// The acknowledged writes, in the order in which they were sent.
     pub acknowledged: Vec<Acknowledged>,
-    /// Sent and never answered.
+    /// The writes that may or may not have been applied, because the connection failed or the server returned
+    /// `UNAVAILABLE`.
     pub unknown: Vec<Write>,
-    /// An answer that no write may get.
+    /// A description of an error response that no write should get, if there was one.
     pub wrong: Option<String>,
 }
 
-/// Clients at work.
+/// A set of running client threads.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
@@ -59,7 +64,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts `clients` of them; `round` makes their values unique.
+    /// Starts `clients` clients. `round` seeds them and makes their values differ from those of other rounds.
     pub fn start(address: SocketAddr, clients: u64, round: u64) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
@@ -72,15 +77,31 @@ impl Load {
         Load { stop, acknowledged, workers }
     }
 
-    /// How many writes have been acknowledged so far.
+    /// Returns the number of writes acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Lets the clients finish what they have sent, and collects what they know.
+    /// Waits until at least `count` writes have been acknowledged, however long that takes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no write is acknowledged for [`HANG_TIMEOUT`].
+    pub fn wait_for_acknowledged(&self, count: u64) -> Result<(), Failure> {
+        loop {
+            let so_far = self.acknowledged();
+            if so_far >= count {
+                return Ok(());
+            }
+            let progressed = wait_until(HANG_TIMEOUT, || self.acknowledged() > so_far).is_some();
+            ensure(progressed, || format!("the load stalled after {so_far} of {count} writes"))?;
+        }
+    }
+
+    /// Waits for the writes in flight, stops the clients, and returns their records.
     pub fn stop(self) -> Vec<Written> {
         self.stop.store(true, Ordering::Relaxed);
-        self.workers.into_iter().map(|worker| worker.join().expect("a client does not panic")).collect()
+        self.workers.into_iter().map(|worker| worker.join().expect("a client thread panicked")).collect()
     }
 }
 
@@ -98,7 +119,7 @@ impl Worker {
 
     fn run(mut self, address: SocketAddr, stop: &AtomicBool, count: &AtomicU64) -> Written {
         let mut written = Written::default();
-        // Errors of the connection are how a killed server looks.
+        // A connection error is expected when the server has been killed.
         let Ok(mut client) = Client::open(address) else { return written };
         while !stop.load(Ordering::Relaxed) && written.wrong.is_none() {
             let writes = (0..WINDOW as u64).map(|slot| self.next(slot)).collect::<Vec<_>>();
@@ -122,7 +143,8 @@ impl Worker {
         written
     }
 
-    /// The next write of `slot`: writes of one window touch different keys, for their order is the server's.
+    /// Generates the next write for `slot`. Writes in flight together must touch different keys, because the
+    /// server may apply them in any order.
     fn next(&mut self, slot: u64) -> Write {
         let first = self.random.below(KEYS_PER_SLOT);
         let mut changes = vec![self.change(slot, first)];
@@ -130,7 +152,7 @@ impl Worker {
             changes.push(self.change(slot, (first + 1) % KEYS_PER_SLOT));
         }
         if self.random.percent(10) {
-            // Together with a put, so that every write is seen in the store by a value that only it has.
+            // A delete always accompanies a put, so that every write can be recognized by its unique value.
             changes.push(Change { key: self.key(slot, (first + 2) % KEYS_PER_SLOT), value: None });
         }
         Write { changes }
@@ -155,7 +177,7 @@ impl Worker {
 
 const UNAVAILABLE: i32 = 14;
 
-/// Every write is a transaction, so that puts and deletes share one path.
+/// Sends `write` as a transaction, so that puts and deletes share one code path.
 fn send(client: &mut Client, write: &Write) -> io::Result<crate::harness::wire::StreamId> {
     let mut request = txn([], [], []);
     request.success = write

@@ -1,8 +1,8 @@
-//! How much memory a server has, and servers that may not have more than so much.
+//! Measures and limits the memory of a server process.
 //!
-//! A `MemoryGroup` is a control group of its own, of version 2 where its memory controller may be used, else of version
-//! 1. A server is started inside by this program started once more (`enter_and_exec`). Whoever may not make groups is
-//! told so, and goes without.
+//! A [`MemoryGroup`] is a dedicated cgroup. It uses cgroup v2 if that has a usable memory controller, and v1
+//! otherwise. To start a server in the cgroup, the `process` program runs itself as a launcher
+//! ([`enter_and_exec`]). Without permission to create cgroups, checks run without a limit or are skipped.
 
 use std::fs;
 use std::io;
@@ -14,29 +14,46 @@ use crate::harness::server::Binary;
 
 use super::Failure;
 
-/// The first argument that makes this program enter a group.
+/// The first argument that makes the `process` program run [`enter_and_exec`] instead of a check.
 pub const LAUNCHER: &str = "memory-group-launcher";
 
-/// Where groups are usually found, by version.
+/// The usual mount point of cgroup v2.
 const ROOT: &str = "/sys/fs/cgroup";
+/// The usual mount point of the cgroup v1 memory controller.
 const ROOT_V1: &str = "/sys/fs/cgroup/memory";
 
-/// Bytes of a process in RAM, those of mapped files included.
+/// Returns the resident size of `process` in bytes, including mapped files.
+///
+/// # Errors
+///
+/// Fails if `/proc/PID/status` cannot be read or lacks the field.
 pub fn resident_bytes(process: u32) -> Result<u64, Failure> {
     status_bytes(process, "VmRSS:")
 }
 
-/// Those of them that belong to files.
+/// Returns the number of resident bytes of `process` that belong to mapped files.
+///
+/// # Errors
+///
+/// Fails if `/proc/PID/status` cannot be read or lacks the field.
 pub fn mapped_bytes(process: u32) -> Result<u64, Failure> {
     status_bytes(process, "RssFile:")
 }
 
-/// The most it had since [`forget_peak`].
+/// Returns the peak resident size of `process` in bytes since the last [`reset_peak`].
+///
+/// # Errors
+///
+/// Fails if `/proc/PID/status` cannot be read or lacks the field.
 pub fn peak_bytes(process: u32) -> Result<u64, Failure> {
     status_bytes(process, "VmHWM:")
 }
 
-/// Lets [`peak_bytes`] begin anew.
+/// Resets [`peak_bytes`] to the current resident size.
+///
+/// # Errors
+///
+/// Fails if `/proc/PID/clear_refs` cannot be written.
 pub fn forget_peak(process: u32) -> io::Result<()> {
     fs::write(format!("/proc/{process}/clear_refs"), "5")
 }
@@ -45,17 +62,18 @@ fn status_bytes(process: u32, title: &str) -> Result<u64, Failure> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(title));
     let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| Failure::Wrong(format!("/proc/{process}/status says {status}")))
+    kib.map(|kib| kib << 10)
+        .ok_or_else(|| Failure::Wrong(format!("no {title} in /proc/{process}/status: {status}")))
 }
 
-/// A control group whose processes may have so much memory together, page cache included. Removed when dropped.
+/// A cgroup that limits the total memory of its processes, including page cache. It is removed on drop.
 #[derive(Debug)]
 pub struct MemoryGroup {
     dir: PathBuf,
     files: Files,
 }
 
-/// Names of a version's files.
+/// The names of the control files, which differ between cgroup versions.
 #[derive(Debug)]
 struct Files {
     limit: &'static str,
@@ -81,51 +99,65 @@ const V1: Files = Files {
 };
 
 impl MemoryGroup {
-    /// A group of `bytes`. Errors: a sentence why none can be made here.
+    /// Creates a cgroup with a limit of `bytes` and no swap.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the check's summary that explains why no cgroup can be created on this host.
     pub fn new(bytes: u64) -> Result<MemoryGroup, String> {
         let name = format!("kontiki-test-{}", std::process::id());
         let v2 = parent_v2().map(|parent| (parent, V2));
         let (parent, files) = match v2 {
             Some(found) => found,
             None if Path::new(ROOT_V1).join(V1.limit).exists() => (ROOT_V1.into(), V1),
-            None => return Err(format!("no memory controller under {ROOT} may be used")),
+            None => return Err(format!("no usable memory controller under {ROOT}")),
         };
         let dir = parent.join(name);
-        let told = |error: io::Error| format!("no control group {}: {error}", dir.display());
+        let told = |error: io::Error| format!("cannot create cgroup {}: {error}", dir.display());
         fs::create_dir(&dir).map_err(told)?;
         let group = MemoryGroup { dir: dir.clone(), files };
         fs::write(dir.join(group.files.limit), bytes.to_string()).map_err(told)?;
-        // Absent where the kernel does not count swap.
+        // The v2 limit counts only swap, while the v1 limit counts memory plus swap. The file does not exist
+        // if the kernel has no swap accounting.
         let no_swap = if group.files.limit == V2.limit { 0 } else { bytes };
         let _ = fs::write(dir.join(group.files.swap_limit), no_swap.to_string());
         Ok(group)
     }
 
-    /// `binary`, started inside.
+    /// Returns a copy of `binary` that starts inside this cgroup.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the path of the current executable cannot be determined.
     pub fn around(&self, binary: &Binary) -> io::Result<Binary> {
         let this = std::env::current_exe()?.display().to_string();
         let launcher = vec![this, LAUNCHER.to_owned(), self.dir.display().to_string()];
         Ok(Binary { launcher, ..binary.clone() })
     }
 
-    /// From now on its processes get only `bytes` more than they have, whatever they were told at their start.
+    /// Sets the limit to the current usage plus `bytes`. A running server still assumes the limit that it
+    /// read at startup.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the usage cannot be read or the limit cannot be written.
     pub fn leave(&self, bytes: u64) -> io::Result<()> {
         let usage = fs::read_to_string(self.dir.join(self.files.usage))?;
         let limit = (usage.trim().parse::<u64>().map_err(io::Error::other)? + bytes).to_string();
         fs::write(self.dir.join(self.files.limit), &limit)?;
         if self.files.limit == V1.limit {
-            // It counts memory and swap together, where it counts swap.
+            // In v1, the swap limit covers memory plus swap. It exists only with swap accounting.
             let _ = fs::write(self.dir.join(V1.swap_limit), limit);
         }
         Ok(())
     }
 
-    /// The most its processes had; none where the kernel does not say.
+    /// Returns the peak memory usage of the cgroup in bytes, or `None` if the kernel does not report it.
     pub fn peak_bytes(&self) -> Option<u64> {
         fs::read_to_string(self.dir.join(self.files.peak)).ok()?.trim().parse().ok()
     }
 
-    /// How many of its processes were killed for its limit; none where the kernel does not say.
+    /// Returns the number of OOM kills in the cgroup, or `None` if the kernel does not report it.
     pub fn kills(&self) -> Option<u64> {
         let text = fs::read_to_string(self.dir.join(self.files.kills)).ok()?;
         text.lines().find_map(|line| line.strip_prefix("oom_kill "))?.trim().parse().ok()
@@ -134,12 +166,12 @@ impl MemoryGroup {
 
 impl Drop for MemoryGroup {
     fn drop(&mut self) {
-        // A group stays if its processes do, which their owner reports.
+        // Removal fails if processes remain in the cgroup. The code that started them reports that.
         let _ = fs::remove_dir(&self.dir);
     }
 }
 
-/// The group of version 2 whose children have a memory controller: the root, or the one this process is in.
+/// Returns a v2 cgroup whose children get the memory controller: the root, or the cgroup of this process.
 fn parent_v2() -> Option<PathBuf> {
     let own = fs::read_to_string("/proc/self/cgroup").ok()?;
     let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default().to_owned();
@@ -149,11 +181,16 @@ fn parent_v2() -> Option<PathBuf> {
     })
 }
 
-/// What the launcher does: `arguments` are the group, the program and its arguments. Returns only to say why it could not.
+/// Moves this process into a cgroup and replaces it with another program.
+///
+/// `arguments` are the cgroup directory, the program and its arguments. The function returns only on failure,
+/// with an error message.
 pub fn enter_and_exec(arguments: &[String]) -> String {
-    let [group, program, rest @ ..] = arguments else { return "the launcher wants a program".to_owned() };
+    let [group, program, rest @ ..] = arguments else {
+        return "expected a cgroup directory and a program to run".to_owned();
+    };
     match fs::write(Path::new(group).join("cgroup.procs"), std::process::id().to_string()) {
         Ok(()) => Command::new(program).args(rest).exec().to_string(),
-        Err(error) => format!("cannot enter {group}: {error}"),
+        Err(error) => format!("cannot enter cgroup {group}: {error}"),
     }
 }

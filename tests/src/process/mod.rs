@@ -1,95 +1,52 @@
-//! The server as a process: what it does on a command line, a signal, a kill, a copied directory, a race. Nothing
-//! here compares with etcd; the rules are those of durability, and etcd itself must pass them too.
+//! End-to-end checks that start real server processes and observe them from outside.
+//!
+//! Each check is a module with a `run` function, which the `process` program calls. The checks use only the
+//! server's sockets, log, files and `/proc` entries. Unlike the differential tests, they do not compare
+//! responses with etcd's; they verify properties such as durability, linearizability and bounded memory.
+//! `docs/internals/testing/process.md` describes each check.
+//!
+//! A check makes three kinds of assertions:
+//!
+//! - A correctness assertion (`ensure`) always fails the check.
+//! - A timing target ([`targets`]) is always printed, but fails the check only in a benchmark run.
+//! - A timeout detects a hang. It is generous (`HANG_TIMEOUT`), so that a slow machine does not reach it.
+//!
+//! Several modules are shared helpers rather than checks. `load` writes to a server and records the outcomes,
+//! and `model` computes the store that those writes imply. [`memory`] measures and limits a server's memory,
+//! `latency` computes percentiles, and `range_reader` decodes large responses incrementally.
 
-/// Percentiles of requests.
-mod times;
-
-/// What the store must hold, kept beside it.
-mod model;
-
-/// Clients that write and remember.
-mod load;
-
-/// kill -9 under load.
-pub mod kill9;
-
-/// Power cuts at any moment.
-pub mod power;
-
-/// Three members under every kind of trouble.
-pub mod cluster;
-
-/// Three members that are not beside each other.
-pub mod peer_latency;
-
-/// Members that start for the first time.
 pub mod bootstrap;
-
-/// Strangers at the peer port.
-pub mod foreign_peers;
-
-/// Hosts that give too little.
-pub mod resource_limits;
-
-/// Copies of the data directory taken under load.
-pub mod copies;
-
-/// Cold reads that stall.
-pub mod stall;
-
-/// Leases that run out by the ten thousand.
-pub mod leases;
-/// What compaction frees comes back.
-pub mod reclaim;
-
-/// How much memory a server has, and may have.
-pub mod memory;
-
-/// Long lists, many at once.
-pub mod lists;
-
-/// One such list, read as it comes.
-mod listing;
-
-/// Hours of what Kubernetes asks for.
-pub mod soak;
-
-/// Much data in little memory.
 pub mod cgroup;
-
-/// The way out: snapshots that etcd serves.
-pub mod snapshot;
-/// Watchers under load.
-pub mod watch;
-
-/// What a first start costs.
-pub mod start;
-
-/// Creators of the same key.
-pub mod race;
-
-/// Requests that crash or hang etcd.
-pub mod hostile;
-
-/// Command lines and probes of Kubernetes.
-pub mod kubernetes;
-
-/// Floods and slow clients beside honest ones.
-pub mod floods;
-
-/// HTTP/2 by the book.
-pub mod h2spec;
-/// Hosts without io_uring.
-pub mod no_io_uring;
-
-/// What can be listened on.
-pub mod ports;
-
-/// TLS.
-pub mod tls;
-
-/// Command lines, signals and directories.
+pub mod cluster;
+pub mod copies;
 pub mod flags;
+pub mod floods;
+pub mod foreign_peers;
+pub mod h2spec;
+pub mod hostile;
+pub mod kill9;
+pub mod kubernetes;
+mod latency;
+pub mod leases;
+pub mod lists;
+mod load;
+pub mod memory;
+mod model;
+pub mod no_io_uring;
+pub mod peer_latency;
+pub mod ports;
+pub mod power;
+pub mod race;
+mod range_reader;
+pub mod reclaim;
+pub mod resource_limits;
+pub mod snapshot;
+pub mod soak;
+pub mod stall;
+pub mod start;
+pub mod targets;
+pub mod tls;
+pub mod watch;
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -98,15 +55,24 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::harness::client::Reply;
 
-/// What a check says: it passed with these numbers, or what is wrong.
+/// The time after which a server that should have responded, logged or exited is considered to hang.
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The timing target for the time from SIGTERM to the exit of the server.
+const SHUTDOWN_TARGET: Duration = Duration::from_secs(5);
+
+/// The result of a check: a one-line summary if it passed, or the reason it failed.
 pub type Verdict = Result<String, Failure>;
 
-/// Why a check failed.
+/// The reason a check failed.
+///
+/// Any error converts into a `Failure` through `?`. That blanket conversion is possible only because this
+/// type does not implement [`std::error::Error`] itself.
 #[derive(Debug)]
 pub enum Failure {
-    /// The server did something wrong.
+    /// The server behaved incorrectly, as the message describes.
     Wrong(String),
-    /// It could not be asked.
+    /// The check could not be carried out, for example because of an I/O error.
     Broken(Box<dyn std::error::Error + Send + Sync>),
 }
 
@@ -119,23 +85,23 @@ impl<E: std::error::Error + Send + Sync + 'static> From<E> for Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Wrong(text) => write!(f, "WRONG: {text}"),
-            Failure::Broken(error) => write!(f, "could not be checked: {error}"),
+            Failure::Wrong(text) => write!(f, "{text}"),
+            Failure::Broken(error) => write!(f, "the check could not be completed: {error}"),
         }
     }
 }
 
-/// The server did something wrong unless `fact` holds.
-fn ensure(fact: bool, text: impl FnOnce() -> String) -> Result<(), Failure> {
-    if fact { Ok(()) } else { Err(Failure::Wrong(text())) }
+/// Fails with a [`Failure::Violation`] that carries `message` unless `condition` holds.
+fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), Failure> {
+    if condition { Ok(()) } else { Err(Failure::Wrong(message())) }
 }
 
-/// The answer to a call that must not fail.
+/// Returns the response to a call that must succeed.
 fn answered<R>(reply: Reply<R>) -> Result<R, Failure> {
-    reply?.map_err(|status| Failure::Wrong(format!("{status:?}")))
+    reply?.map_err(|status| Failure::Wrong(format!("a request failed: {status:?}")))
 }
 
-/// Waits until `holds`, at most `limit`; how long that took.
+/// Polls `holds` until it returns true, and returns the time that took, or `None` once `limit` has passed.
 fn wait_until(limit: Duration, mut holds: impl FnMut() -> bool) -> Option<Duration> {
     let begun = Instant::now();
     while begun.elapsed() < limit {
@@ -147,7 +113,7 @@ fn wait_until(limit: Duration, mut holds: impl FnMut() -> bool) -> Option<Durati
     None
 }
 
-/// The clock of the server's recordings.
+/// Returns `CLOCK_MONOTONIC` in nanoseconds, which is also the clock of the server's disk recordings.
 fn monotonic_ns() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64

@@ -1,4 +1,5 @@
-//! A store in a hundred lines: what every revision must look like, given the writes and their revisions.
+//! A reference model of the key-value store. Given the writes and their revisions, it computes the expected
+//! contents at any revision.
 
 use std::collections::BTreeMap;
 
@@ -6,29 +7,37 @@ use bytes::Bytes;
 
 use crate::harness::proto::mvccpb::KeyValue;
 
-/// A change of one key.
+/// A put or delete of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The key.
+    /// The key that is changed.
     pub key: Bytes,
-    /// Its value from here on, none after a delete.
+    /// The new value, or `None` for a delete.
     pub value: Option<Bytes>,
 }
 
-/// All changes by revision.
+/// The history of the store: a base state and the changes of every later revision.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
     changes: BTreeMap<i64, Vec<Change>>,
-    /// The state at `base_revision`, on which `changes` build.
+    /// The state at `base_revision`, to which `changes` are applied.
     base: BTreeMap<Bytes, KeyValue>,
     base_revision: i64,
 }
 
 impl Model {
-    /// Adds what one transaction changed; the revision must be new.
+    /// Records the changes of the transaction that was applied at `revision`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the violation if `revision` is already taken or is not above the base
+    /// revision.
     pub fn record(&mut self, revision: i64, changes: Vec<Change>) -> Result<(), String> {
         if revision <= self.base_revision {
-            return Err(format!("a write got revision {revision}, at or below {}", self.base_revision));
+            return Err(format!(
+                "a write got revision {revision}, which is not above {}",
+                self.base_revision
+            ));
         }
         if let Some(other) = self.changes.get(&revision) {
             return Err(format!("two writes got revision {revision}: {other:?} and {changes:?}"));
@@ -37,19 +46,23 @@ impl Model {
         Ok(())
     }
 
-    /// Revisions in `..=current` after the base that no write has.
+    /// Returns the revisions above the base, up to and including `current`, that have no recorded write.
     pub fn gaps(&self, current: i64) -> Vec<i64> {
         (self.base_revision.max(1) + 1..=current)
             .filter(|revision| !self.changes.contains_key(revision))
             .collect()
     }
 
-    /// The newest revision with a write.
+    /// Returns the newest recorded revision, or 1 for an empty store.
     pub fn newest(&self) -> i64 {
         self.changes.keys().next_back().copied().unwrap_or(self.base_revision.max(1))
     }
 
-    /// All live keys at `revision`, which is not below the base.
+    /// Returns all keys that exist at `revision`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `revision` is below the base revision.
     pub fn at(&self, revision: i64) -> BTreeMap<Bytes, KeyValue> {
         assert!(revision >= self.base_revision, "{revision} is below the base {}", self.base_revision);
         let mut state = self.base.clone();
@@ -59,7 +72,7 @@ impl Model {
         state
     }
 
-    /// Forgets what only revisions below `revision` need.
+    /// Makes `revision` the base and discards the history before it, as a compaction does.
     pub fn forget_below(&mut self, revision: i64) {
         self.base = self.at(revision);
         self.base_revision = revision;
@@ -67,7 +80,7 @@ impl Model {
     }
 }
 
-/// Carries out one change.
+/// Applies `change` to `state` at `revision`.
 pub fn apply(state: &mut BTreeMap<Bytes, KeyValue>, revision: i64, change: &Change) {
     let Some(value) = &change.value else {
         state.remove(&change.key);
@@ -92,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_hold_what_was_written() {
+    fn model_reproduces_each_revision_and_reports_gaps() {
         let mut model = Model::default();
         model.record(2, change("a", Some("1"))).unwrap();
         model.record(3, change("a", Some("2"))).unwrap();

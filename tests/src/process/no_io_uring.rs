@@ -1,7 +1,8 @@
-//! A host that refuses io_uring: the server says so, says what helps, and serves all the same.
+//! Checks that the server falls back to epoll, with a helpful warning, on a host that denies io_uring.
 //!
-//! The refusals are real ones: a seccomp filter as container runtimes install it, and no memory to lock. Both are
-//! set up by this program started once more (`refuse_and_exec`), which then becomes the server.
+//! Two real restrictions are tested: a seccomp filter like those of container runtimes, and a locked-memory
+//! limit of zero. The `process` program runs itself as a launcher ([`restrict_and_exec`]) to install the
+//! restriction before it executes the server.
 
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
@@ -16,46 +17,53 @@ use crate::differential::build::get;
 use crate::harness::client::Client;
 use crate::harness::server::{Binary, Server, Site};
 
-use super::{Failure, Verdict, answered, ensure};
+use super::{Failure, HANG_TIMEOUT, Verdict, answered, ensure};
 
-/// The first argument that makes this program a launcher.
-pub const LAUNCHER: &str = "refused-launcher";
+/// The first argument that makes the `process` program run [`restrict_and_exec`] instead of a check.
+pub const LAUNCHER: &str = "no-io-uring-launcher";
 
-/// What is refused, and a part of what the server must say of it.
+/// The name of each restriction, and text that the server's message about it must contain.
 const REFUSALS: [(&str, &str); 2] =
     [("io_uring", "seccomp profile: allow io_uring_setup"), ("memlock", "(ulimit -l, LimitMEMLOCK=")];
 
-/// How the warning begins, and whom it must name.
+/// The beginning of the fallback warning.
 const WARNING: &str = "io_uring cannot be used; the portable driver takes its place";
+/// The files that the warning must refer the operator to.
 const CURES: [&str; 3] =
     ["tuning/host/seccomp.json", "tuning/host/kontiki.service", "docs/internals/io-backends.md"];
 
-/// A process that must refuse to start does so within this.
-const RUN_MAX: Duration = Duration::from_secs(10);
+/// The maximum wait for a server to exit when io_uring is required but unavailable.
+const RUN_MAX: Duration = HANG_TIMEOUT;
 
-/// Starts `binary` under each refusal, on data that it served without one, and then without one again.
+/// For each restriction, runs the server three times on the same data: unrestricted, restricted, and
+/// unrestricted again.
+///
+/// # Errors
+///
+/// Fails if the warning is missing or incomplete, if a key is lost, or if the restricted server starts
+/// despite `--kontiki-driver=io_uring`.
 pub fn run(binary: &Binary) -> Verdict {
     for (refusal, says) in REFUSALS {
         let refused = under(binary, refusal)?;
-        let mut site = Site::new("refused")?;
+        let mut site = Site::new("no-io-uring")?;
         for (turn, binary) in [binary, &refused, binary].into_iter().enumerate() {
             let server = Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?;
             if turn == 1 {
                 check_warning(&server.log(), says)?;
             }
             check_keys(&server, turn)?;
-            // The last one leaves nothing in order, so that the next one has to read the log of another driver.
+            // Kill the server, so that the next run has to recover a WAL written by the other I/O backend.
             site = server.kill()?;
         }
         insist(&refused, says)?;
     }
     Ok(format!(
-        "{} refusals: warned, served, and shared data with a server that was refused nothing",
+        "under {} restrictions the server warned, served, and shared its data with an unrestricted server",
         REFUSALS.len()
     ))
 }
 
-/// `binary`, with `refusal` in its way.
+/// Returns a copy of `binary` that starts under the named restriction.
 fn under(binary: &Binary, refusal: &str) -> Result<Binary, Failure> {
     let this = std::env::current_exe()?.display().to_string();
     let launcher = vec![this, LAUNCHER.to_owned(), refusal.to_owned()];
@@ -66,25 +74,25 @@ fn check_warning(log: &[String], says: &str) -> Result<(), Failure> {
     let warning = log.iter().find(|line| line.contains(WARNING));
     let complete =
         warning.is_some_and(|line| line.contains(says) && CURES.iter().all(|cure| line.contains(cure)));
-    ensure(complete, || format!("the warning is {warning:?}, should say {says:?} and name {CURES:?}"))
+    ensure(complete, || format!("the warning should contain {says:?} and {CURES:?}, but is {warning:?}"))
 }
 
-/// Reads what earlier turns put, and puts one key more.
+/// Checks that the keys of all earlier runs are present, and writes the key of this run.
 fn check_keys(server: &Server, turn: usize) -> Result<(), Failure> {
     let mut client = Client::open(server.client())?;
     for earlier in 0..turn {
-        let key = format!("turn{earlier}");
+        let key = format!("run{earlier}");
         let found = answered(client.range(&get(key.as_str())))?;
-        ensure(found.kvs.len() == 1, || format!("{key} is gone in turn {turn}"))?;
+        ensure(found.kvs.len() == 1, || format!("{key} is missing in run {turn}"))?;
     }
-    let key = format!("turn{turn}");
+    let key = format!("run{turn}");
     answered(client.put(key.as_bytes(), b"value"))?;
     Ok(())
 }
 
-/// Who insists on io_uring is told why it cannot be.
+/// Checks that the server exits with an explanation if `--kontiki-driver=io_uring` forbids the fallback.
 fn insist(refused: &Binary, says: &str) -> Result<(), Failure> {
-    let site = Site::new("insist")?;
+    let site = Site::new("io-uring-required")?;
     let mut flags = site.flags();
     flags.push("--kontiki-driver=io_uring".to_owned());
     let ended = refused.run(&flags.iter().map(String::as_str).collect::<Vec<_>>(), RUN_MAX)?;
@@ -92,18 +100,22 @@ fn insist(refused: &Binary, says: &str) -> Result<(), Failure> {
         ended.output.iter().any(|line| line.contains("--kontiki-driver=io_uring: ") && line.contains(says));
     let code = ended.status.code();
     ensure(code == Some(1) && said, || {
-        format!("code {code:?}, should be 1, saying {says:?}: {:?}", ended.output)
+        format!("expected exit code 1 and {says:?}, got {code:?}: {:?}", ended.output)
     })
 }
 
-/// What the launcher does: `arguments` are the refusal, the program and its arguments. Returns only to say why it could
-/// not.
+/// Installs a restriction and replaces this process with another program.
+///
+/// `arguments` are the name of the restriction, the program and its arguments. The function returns only on
+/// failure, with an error message.
 pub fn refuse_and_exec(arguments: &[String]) -> String {
-    let [refusal, program, rest @ ..] = arguments else { return "the launcher wants a program".to_owned() };
+    let [refusal, program, rest @ ..] = arguments else {
+        return "expected a restriction and a program to run".to_owned();
+    };
     let refused = match refusal.as_str() {
         "io_uring" => refuse_ring().map_err(|error| error.to_string()),
         "memlock" => refuse_memory().map_err(|error| error.to_string()),
-        _ => Err(format!("nobody knows how to refuse {refusal}")),
+        _ => Err(format!("unknown restriction {refusal}")),
     };
     match refused {
         Ok(()) => Command::new(program).args(rest).exec().to_string(),
@@ -120,7 +132,8 @@ fn refuse_ring() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 fn refuse_memory() -> std::io::Result<()> {
-    // The limit does not hold for who may lock what he likes; who may not, cannot lose the right either.
+    // The limit does not apply to a process with `CAP_IPC_LOCK`. Dropping the capability fails for an
+    // unprivileged process, which does not have it in the first place.
     let _ = remove_capability_from_bounding_set(CapabilitySet::IPC_LOCK);
     Ok(setrlimit(Resource::Memlock, Rlimit { current: Some(0), maximum: Some(0) })?)
 }
@@ -131,9 +144,10 @@ mod tests {
 
     use crate::harness::scratch::workspace;
 
-    /// The names that a profile of a container runtime allows without a condition, or with one.
+    /// Checks the seccomp profile that is shipped for container runtimes. Only rules without conditions on
+    /// arguments are considered.
     #[test]
-    fn the_profile_allows_io_uring_and_names_nothing_twice() {
+    fn seccomp_profile_allows_io_uring_and_has_no_duplicates() {
         let text = std::fs::read(workspace().join("tuning/host/seccomp.json")).unwrap();
         let profile: serde_json::Value = serde_json::from_slice(&text).unwrap();
         assert_eq!(profile["defaultAction"], "SCMP_ACT_ERRNO");

@@ -1,5 +1,8 @@
-//! Three members whose messages are on their way for half a millisecond: what distance costs a write, how soon there is another
-//! leader when one is gone or asked to go, and what clients notice of members that are restarted one after the other.
+//! Measures a three-member cluster whose peer messages are delayed by 0.5 ms in each direction.
+//!
+//! The timing targets cover put latency, leader transfer, and the time from killing the leader to the next
+//! successful put. The put target is relative to the network round trip and the disk sync time, which the
+//! check measures first.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -18,42 +21,47 @@ use crate::harness::relay;
 use crate::harness::scratch::Scratch;
 use crate::harness::server::Binary;
 
-use super::times::Times;
+use super::latency::Times;
+use super::targets::Targets;
 use super::{Failure, Verdict, ensure};
 
 const MEMBERS: usize = 3;
-/// To another member and back; what carries the bytes wakes up late, and adds to it.
+/// The nominal round-trip time between members. The real one is longer, because the relay threads wake up
+/// late.
 const ROUND_TRIP: Duration = Duration::from_millis(1);
-/// About as long as what members tell each other of a put.
+/// The approximate size in bytes of the peer message for one put.
 const MESSAGE_LEN: usize = 256;
-/// What a write may take beside the round trip and the disk.
+/// The target for the median put latency, beyond one round trip and one disk sync.
 const OWN_MAX: Duration = Duration::from_micros(300);
-/// From the request to its answer, half the times.
+/// The target for the median latency of `MoveLeader`.
 const MOVE_MAX: Duration = Duration::from_millis(50);
-/// From the kill of a leader to the next write, half the times and always.
+/// The targets for the median and the p99 of the time from killing the leader to the next successful put.
 const KILL_MAX: [Duration; 2] = [Duration::from_millis(1200), Duration::from_secs(2)];
-/// No write may take longer to be answered by anybody.
+/// The time after which a write is considered to hang.
 const WRITE_MAX: Duration = Duration::from_secs(30);
 
-/// How much.
+/// The number of samples to take.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
     writes: usize,
+    /// The number of leader transfers, and also of leader kills.
     turns: usize,
-    /// Whether the times are held against us; they are those of a quiet machine.
-    judges: bool,
 }
 
 impl Size {
-    /// A look.
-    pub const SHORT: Size = Size { writes: 300, turns: 2, judges: false };
-    /// Numbers.
-    pub const LONG: Size = Size { writes: 3000, turns: 20, judges: true };
+    /// A quick run with few samples.
+    pub const SHORT: Size = Size { writes: 300, turns: 2 };
+    /// Enough samples for meaningful percentiles.
+    pub const LONG: Size = Size { writes: 3000, turns: 20 };
 }
 
-/// Runs it.
-pub fn run(binary: &Binary, size: Size) -> Verdict {
-    let scratch = Scratch::new("distance")?;
+/// Takes the measurements and reports them to `targets`.
+///
+/// # Errors
+///
+/// Fails if a put or a leader transfer fails, or if the cluster does not recover from the loss of its leader.
+pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> Verdict {
+    let scratch = Scratch::new("peer-latency")?;
     let block = Block::create(&scratch.path().join("alone"))?;
     let disk = repeat(size.writes, || Ok(block.write()?))?;
     let way = echo(far_thread(None)?, size.writes)?;
@@ -68,7 +76,7 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
         let next = (leader + 1) % MEMBERS;
         moves.push(timed(|| Ok(cluster.move_leader(leader, next)?))?);
         leader = cluster.wait_leader()?;
-        ensure(leader == next, || format!("member {leader} leads, not {next}"))?;
+        ensure(leader == next, || format!("leadership moved to member {leader} instead of {next}"))?;
     }
     for _ in 0..size.turns {
         cluster.kill(leader)?;
@@ -81,15 +89,14 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
     }
     let (moves, kills) = (Times::of(moves), Times::of(kills));
     let numbers = format!(
-        "there and back {way}, the disk {disk}, three bare threads {bare}: puts {puts}; MoveLeader {moves}; from a leader's kill \
-         to the next put {kills}, {} times each",
+        "round trip: {way}; disk sync: {disk}; minimal cluster: {bare}; puts: {puts}; \
+         MoveLeader: {moves}; failover: {kills}; {} leader changes of each kind",
         size.turns
     );
-    let is_well = puts.p50 <= way.p50 + disk.p50 + OWN_MAX
-        && moves.p50 <= MOVE_MAX
-        && kills.p50 <= KILL_MAX[0]
-        && kills.p99 <= KILL_MAX[1];
-    ensure(is_well || !size.judges, || format!("slow: {numbers}"))?;
+    targets.at_most("put p50", puts.p50, way.p50 + disk.p50 + OWN_MAX);
+    targets.at_most("MoveLeader p50", moves.p50, MOVE_MAX);
+    targets.at_most("failover p50", kills.p50, KILL_MAX[0]);
+    targets.at_most("failover p99", kills.p99, KILL_MAX[1]);
     Ok(numbers)
 }
 
@@ -103,13 +110,13 @@ fn repeat(count: usize, mut work: impl FnMut() -> Result<(), Failure>) -> Result
 }
 
 fn put(client: &mut Client) -> Result<(), Failure> {
-    match client.put(b"distance", b"value")? {
+    match client.put(b"key", b"value")? {
         Ok(_) => Ok(()),
         Err(status) => Err(Failure::Wrong(format!("put: {status:?}"))),
     }
 }
 
-/// Asks one after the other until a put is answered.
+/// Tries the members in rotation until a put succeeds.
 fn put_anywhere(members: &[SocketAddr]) -> Result<(), Failure> {
     let begun = Instant::now();
     for address in members.iter().cycle() {
@@ -117,19 +124,22 @@ fn put_anywhere(members: &[SocketAddr]) -> Result<(), Failure> {
         if outcome.is_ok() {
             break;
         }
-        ensure(begun.elapsed() < WRITE_MAX, || format!("no put within {WRITE_MAX:?}: {outcome:?}"))?;
+        ensure(begun.elapsed() < WRITE_MAX, || {
+            format!("no put succeeded within {WRITE_MAX:?}: {outcome:?}")
+        })?;
         thread::sleep(Duration::from_millis(1));
     }
     Ok(())
 }
 
-/// How long messages take until they are answered.
+/// Sends `count` messages, one at a time, and measures how long each takes to come back.
 fn echo(mut stream: TcpStream, count: usize) -> Result<Times, Failure> {
     let mut message = [0; MESSAGE_LEN];
     repeat(count, || Ok(stream.write_all(&message).and_then(|()| stream.read_exact(&mut message))?))
 }
 
-/// The way to a thread as far away as another member. It answers each message, when its `block` is durable if it has one.
+/// Returns a connection to an echo thread that has the same delay as a peer. If `block` is given, the thread
+/// syncs it before each response.
 fn far_thread(block: Option<Block>) -> io::Result<TcpStream> {
     let (near, mut far) = connect(|address| relay::open(address, ROUND_TRIP / 2, None))?;
     on_each(far.try_clone()?, move |message| {
@@ -139,8 +149,11 @@ fn far_thread(block: Option<Block>) -> io::Result<TcpStream> {
     Ok(near)
 }
 
-/// The way to the least that any three members do for a write: one tells the two others, each makes a block durable in `dir`,
-/// and the first word back is the answer. It shows what is owed to their sharing one disk and a few processors.
+/// Returns a connection to a minimal imitation of a three-member cluster, made of threads.
+///
+/// The leader forwards each message to two followers, all three sync a block in `dir`, and the first follower
+/// to respond completes the write. Its latency shows how much is due to the members sharing one disk and a
+/// few CPUs.
 fn bare_cluster(dir: &Path) -> io::Result<TcpStream> {
     let block = |member: usize| Block::create(&dir.join(format!("bare-{member}")));
     let (client, leader) = connect(Ok)?;
@@ -162,7 +175,7 @@ fn bare_cluster(dir: &Path) -> io::Result<TcpStream> {
     Ok(client)
 }
 
-/// Both ends of a connection; `via` gives the address to call for the one that listens.
+/// Returns both ends of a new TCP connection. `via` maps the listening address to the address to dial.
 fn connect(via: impl FnOnce(SocketAddr) -> io::Result<SocketAddr>) -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let near = TcpStream::connect(via(listener.local_addr()?)?)?;
@@ -172,7 +185,7 @@ fn connect(via: impl FnOnce(SocketAddr) -> io::Result<SocketAddr>) -> io::Result
     Ok((near, far))
 }
 
-/// A thread that handles the messages of `stream`, and ends it when either fails.
+/// Spawns a thread that calls `handle` for each message on `stream`, and shuts the stream down on any error.
 fn on_each(mut stream: TcpStream, mut handle: impl FnMut(&[u8]) -> io::Result<()> + Send + 'static) {
     thread::spawn(move || {
         let mut message = [0; MESSAGE_LEN];
@@ -181,7 +194,7 @@ fn on_each(mut stream: TcpStream, mut handle: impl FnMut(&[u8]) -> io::Result<()
     });
 }
 
-/// A file of one block.
+/// A file of one 4 KiB block, used to measure disk syncs.
 struct Block(File);
 
 impl Block {
@@ -189,7 +202,7 @@ impl Block {
         File::create(path).map(Block)
     }
 
-    /// Durably.
+    /// Overwrites the block and syncs it to disk.
     fn write(&self) -> io::Result<()> {
         self.0.write_all_at(&[1; 4096], 0)?;
         self.0.sync_data()

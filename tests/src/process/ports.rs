@@ -1,4 +1,4 @@
-//! Ports of every kind: sockets in the file system, a port for metrics alone, and port 0.
+//! Checks each kind of listener: Unix sockets, a metrics-only port, separate HTTP and gRPC ports, and port 0.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,19 +9,25 @@ use crate::harness::client::Client;
 use crate::harness::scratch::free_ports;
 use crate::harness::server::{Binary, Server, Site};
 
-use super::{Failure, Verdict, ensure};
+use super::{Failure, HANG_TIMEOUT, Verdict, ensure};
 
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const ANSWER_MAX: Duration = HANG_TIMEOUT;
 
-/// Starts `binary` twice on the same name in the file system: after a kill, which leaves it there, and after a SIGTERM,
-/// which does not.
+/// Starts the server with several listener configurations and sends requests to each listener.
+///
+/// The Unix socket file must remain after SIGKILL without preventing a restart, and must be removed on
+/// SIGTERM.
+///
+/// # Errors
+///
+/// Fails if a listener does not serve its own requests, or serves requests meant for another listener.
 pub fn run(binary: &Binary) -> Verdict {
     let mut site = Site::new("ports")?;
     let [metrics, pages] = free_ports()?;
     let name = site.scratch().path().join("client.sock");
     let clients = format!("--listen-client-urls=http://{},unix://{}", site.client(), name.display());
     let metrics_url = format!("--listen-metrics-urls=http://127.0.0.1:{metrics}");
-    // The URL that members are told stays the one of the site.
+    // Only the listen URL uses port 0. The advertised peer URL is still that of the site.
     let flags = [clients.as_str(), &metrics_url, "--listen-peer-urls=http://127.0.0.1:0"];
     let pages_url = format!("--listen-client-http-urls=http://127.0.0.1:{pages}");
     let start = |site| Server::start_at(binary, site, &flags).map_err(|(error, _)| error);
@@ -30,7 +36,7 @@ pub fn run(binary: &Binary) -> Verdict {
     check(&get(UnixStream::connect(&name)?, "/health")?, "200", r#""health":"true""#)?;
     check(&get(UnixStream::connect(&name)?, "/version")?, "200", "etcdserver")?;
     let site = server.kill()?;
-    ensure(name.exists(), || format!("{} went with a kill -9", name.display()))?;
+    ensure(name.exists(), || format!("{} should still exist after SIGKILL", name.display()))?;
 
     let server = start(site)?;
     check(&get(UnixStream::connect(&name)?, "/readyz")?, "200", "ok")?;
@@ -39,29 +45,30 @@ pub fn run(binary: &Binary) -> Verdict {
     check(&ask_metrics("/metrics")?, "200", "etcd_server_has_leader 1")?;
     check(&ask_metrics("/health")?, "200", r#""health":"true""#)?;
     check(&ask_metrics("/version")?, "404", "404 page not found")?;
+    server.wait_for_line("serving peer traffic", HANG_TIMEOUT);
     let peer = server.log().into_iter().find(|line| line.contains("serving peer traffic"));
     ensure(peer.as_ref().is_some_and(|line| !line.contains(":0\"")), || {
-        format!("the port that was given for port 0 is not told: {peer:?}")
+        format!("the log does not show the port that was assigned for port 0: {peer:?}")
     })?;
     let (_, site) = server.terminate()?;
-    ensure(!name.exists(), || format!("{} is still there after SIGTERM", name.display()))?;
+    ensure(!name.exists(), || format!("{} still exists after SIGTERM", name.display()))?;
 
-    // HTTP has a port of its own, and the others speak gRPC alone.
+    // With `--listen-client-http-urls`, the client URLs serve only gRPC.
     let server = Server::start_at(binary, site, &[&pages_url]).map_err(|(error, _)| error)?;
     check(&get(TcpStream::connect(("127.0.0.1", pages))?, "/version")?, "200", "etcdserver")?;
     let answer = get(TcpStream::connect(server.client())?, "/version").unwrap_or_default();
-    ensure(!answer.starts_with("HTTP/1"), || format!("a port for gRPC answered: {answer}"))?;
+    ensure(!answer.starts_with("HTTP/1"), || format!("the gRPC-only port served HTTP: {answer}"))?;
     let put = Client::open(server.client())?.put(b"a", b"b")?;
     ensure(put.is_ok(), || format!("put: {put:?}"))?;
     let refused =
         Client::open(SocketAddr::from(([127, 0, 0, 1], pages))).map(|mut client| client.put(b"a", b"b"));
-    ensure(!matches!(refused, Ok(Ok(_))), || format!("a port for pages answered a put: {refused:?}"))?;
-    Ok("sockets in the file system, metrics alone, HTTP and gRPC apart, port 0".to_owned())
+    ensure(!matches!(refused, Ok(Ok(_))), || format!("the HTTP-only port served a put: {refused:?}"))?;
+    Ok("Unix socket, metrics port, separate HTTP and gRPC ports, port 0".to_owned())
 }
 
 fn check(answer: &str, code: &str, says: &str) -> Result<(), Failure> {
     let good = answer.starts_with(&format!("HTTP/1.1 {code}")) && answer.contains(says);
-    ensure(good, || format!("should be {code} with {says:?}: {answer}"))
+    ensure(good, || format!("expected {code} with {says:?}, got: {answer}"))
 }
 
 fn get(mut stream: impl Read + Write + Timeout, path: &str) -> Result<String, Failure> {
@@ -72,7 +79,7 @@ fn get(mut stream: impl Read + Write + Timeout, path: &str) -> Result<String, Fa
     Ok(answer)
 }
 
-/// A stream that gives up.
+/// A stream with a configurable read timeout.
 trait Timeout {
     fn limit(&self, time: Duration) -> std::io::Result<()>;
 }

@@ -1,5 +1,6 @@
-//! Many clients create the same keys if they are absent: each key has exactly one creator, and everyone else is
-//! told who it was.
+//! Checks that create-if-absent transactions are atomic when many clients race for the same keys.
+//!
+//! Exactly one client must create each key, and all others must read that client's value.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Barrier};
@@ -18,13 +19,17 @@ use pb::response_op::Response;
 use super::{Failure, Verdict, ensure};
 
 const CONTENDERS: u64 = 8;
-/// Transactions that each has under way at once.
+/// The number of transactions that each client has in flight.
 const WINDOW: u64 = 64;
 
-/// What a contender saw of one key: who created it, and whether that was itself.
+/// One client's result for one key: the ID of the creator, and whether this client was the creator.
 type Seen = (Bytes, bool);
 
-/// Runs `count` transactions.
+/// Runs `count` transactions, rounded up to a multiple of the number of clients.
+///
+/// # Errors
+///
+/// Fails if a key does not have exactly one creator, or if the clients disagree about the creator.
 pub fn run(binary: &Binary, count: u64) -> Verdict {
     let keys = count.div_ceil(CONTENDERS);
     let server = Server::start(binary, &[])?;
@@ -39,7 +44,7 @@ pub fn run(binary: &Binary, count: u64) -> Verdict {
     let contenders = contenders.collect::<Vec<_>>();
     let seen = contenders
         .into_iter()
-        .map(|contender| contender.join().expect("a contender does not panic").map_err(Failure::Wrong))
+        .map(|contender| contender.join().expect("a client thread panicked").map_err(Failure::Wrong))
         .collect::<Result<Vec<Vec<Seen>>, _>>()?;
     for key in 0..keys as usize {
         let views = seen.iter().map(|views| &views[key]).collect::<Vec<_>>();
@@ -49,14 +54,17 @@ pub fn run(binary: &Binary, count: u64) -> Verdict {
         ensure(agreed, || format!("key {key} was seen with several creators: {views:?}"))?;
     }
     let wins = seen.iter().map(|views| views.iter().filter(|(_, won)| *won).count()).collect::<Vec<_>>();
-    Ok(format!("{} transactions on {keys} keys, one creator each; wins {wins:?}", keys * CONTENDERS))
+    Ok(format!(
+        "{} transactions on {keys} keys, one creator each; wins per client: {wins:?}",
+        keys * CONTENDERS
+    ))
 }
 
 fn contend(address: SocketAddr, contender: u64, keys: u64, barrier: &Barrier) -> Result<Vec<Seen>, Failure> {
     let mut client = Client::open(address)?;
     let mut seen = Vec::new();
     for first in (0..keys).step_by(WINDOW as usize) {
-        // Everyone is at the same keys at the same time.
+        // Keep all clients on the same keys at the same time.
         barrier.wait();
         let last = (first + WINDOW).min(keys);
         let streams = (first..last)
@@ -86,6 +94,6 @@ fn view(contender: u64, response: pb::TxnResponse) -> Result<Seen, Failure> {
         Some(Response::ResponseRange(range)) if range.kvs.len() == 1 => {
             Ok((range.kvs[0].value.clone(), false))
         }
-        other => Err(Failure::Wrong(format!("the key exists, yet a read of it gave {other:?}"))),
+        other => Err(Failure::Wrong(format!("the compare found the key, but the read returned {other:?}"))),
     }
 }

@@ -1,8 +1,9 @@
-//! What deletes and a compaction free comes back, and nobody waits for it.
+//! Checks that the space freed by deletes and a compaction is reclaimed in the background.
 //!
-//! A server is filled, four keys of five are deleted, and the store is compacted. Within a minute its size must be that
-//! of a server that never had the other keys, or little more; meanwhile one client puts, and its slow percentile is
-//! compared with what it was before. `Defragment` is called at once, and must come back when all is done.
+//! The check fills a server, deletes four keys out of five, and compacts. The database size must then shrink
+//! to little more than that of a new server with only the remaining keys. A `Defragment` call, sent right
+//! after the compaction, must return when reclaim is done. The time that reclaim takes and the latency of
+//! concurrent puts are timing targets.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,32 +17,40 @@ use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::{Binary, Server};
 use crate::harness::wire::StreamId;
 
-use super::times::Times;
+use super::latency::Times;
+use super::targets::Targets;
 use super::{Failure, Verdict, ensure};
 
-/// One key in so many stays.
+/// One key in this many is kept.
 const KEEP: u64 = 5;
-/// Keys written or deleted by one transaction.
+/// The number of keys that one transaction writes or deletes.
 const BATCH: u64 = 100;
-/// Transactions under way at once.
+/// The number of transactions in flight at a time.
 const DEPTH: usize = 16;
 const VALUE_LEN: usize = 256;
-/// The size must be right after this.
+/// The target for the time until the size is within `SIZE_PERCENT_MAX`. `Defragment` may take twice as long.
 const WITHIN: Duration = Duration::from_secs(60);
-/// Size in percent of the same data in a new server.
+/// The time after which reclaim is considered to hang.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(600);
+/// The maximum final size, as a percentage of the size of a new server with the same keys.
 const SIZE_MAX: i64 = 130;
-/// How long quiet puts are measured.
+/// The duration of the baseline latency measurement.
 const MEASURE: Duration = Duration::from_secs(10);
-/// And puts beside reclaim at least: fewer would be no percentile.
+/// The minimum duration of the measurement during reclaim. A shorter one has too few samples for a p99.
 const BESIDE_MIN: Duration = Duration::from_secs(2);
-/// With fewer keys reclaim takes a second, whose slow percentile is the ten slowest puts of a shared machine.
+/// The allowance for noise in runs with fewer than `SMALL_RUN_KEYS` keys. Reclaim then takes about a second,
+/// so the p99 is decided by the ten slowest puts on a shared machine.
 const NOISE_OF_FEW: Duration = Duration::from_millis(50);
 const FEW: u64 = 1_000_000;
-/// The measured puts are this far apart: a client that never pauses would measure itself.
+/// The delay between measured puts. A client that never pauses would mostly measure its own load.
 const PUT_EVERY: Duration = Duration::from_millis(2);
 
-/// Fills, deletes, compacts and measures; `keys` is how many there are at first.
-pub fn run(binary: &Binary, keys: u64) -> Verdict {
+/// Runs the check with `keys` initial keys.
+///
+/// # Errors
+///
+/// Fails if a request fails, or if the database does not shrink or `Defragment` does not return.
+pub fn run(binary: &Binary, keys: u64, targets: &mut Targets) -> Verdict {
     let fresh = fresh_size(binary, keys)?;
     let server = Server::start(binary, &["--quota-backend-bytes=8589934592"])?;
     let address = server.client();
@@ -61,25 +70,29 @@ pub fn run(binary: &Binary, keys: u64) -> Verdict {
     let begun = Instant::now();
     let outcome = compact_and_wait(address, fresh, begun);
     done.store(true, Ordering::Relaxed);
-    let beside = putting.join().expect("the putting client").map_err(Failure::Wrong)?;
+    let beside = putting.join().expect("the writer thread panicked").map_err(Failure::Wrong)?;
     let Shrunk { small_after, defragmented_after, size } = outcome?;
-    let numbers = format!(
-        "{keys} keys: {full} bytes, after deletes and compaction {size} bytes, {} % of a new server's; within 130 % \
-         after {small_after:.1?}, Defragment came back after {defragmented_after:.1?}; puts quiet {quiet}, beside {beside}",
+    let summary = format!(
+        "{keys} keys shrank from {full} to {size} bytes, {}% of a new server's size; puts before: \
+         {quiet}, during: {beside}",
         size * 100 / fresh
     );
     let noise = if keys < FEW { NOISE_OF_FEW } else { Duration::ZERO };
-    ensure(beside.p99 <= quiet.p99 * 2 + noise, || format!("p99 of puts more than doubled: {numbers}"))?;
-    Ok(numbers)
+    targets.at_most("reclaim time", small_after, WITHIN);
+    targets.at_most("Defragment time", defragmented_after, 2 * WITHIN);
+    targets.at_most("put p99 during reclaim", beside.p99, quiet.p99 * 2 + noise);
+    Ok(summary)
 }
 
+/// The times from the compaction until the size was small enough and until `Defragment` returned, and the
+/// final size in bytes.
 struct Shrunk {
     small_after: Duration,
     defragmented_after: Duration,
     size: i64,
 }
 
-/// Compacts at the newest revision, calls `Defragment` and waits for both what it answers and the size.
+/// Compacts at the newest revision, calls `Defragment`, and waits for both its response and the smaller size.
 fn compact_and_wait(address: SocketAddr, fresh: i64, begun: Instant) -> Result<Shrunk, Failure> {
     let mut client = Client::open(address)?;
     let head = status(address)?.header.map_or(0, |header| header.revision);
@@ -90,16 +103,18 @@ fn compact_and_wait(address: SocketAddr, fresh: i64, begun: Instant) -> Result<S
         if size * 100 <= fresh * SIZE_MAX {
             break begun.elapsed();
         }
-        ensure(begun.elapsed() < WITHIN, || {
-            format!("{size} bytes after {WITHIN:?}; a new server has {fresh}")
+        ensure(begun.elapsed() < RECLAIM_TIMEOUT, || {
+            format!("still {size} bytes after {RECLAIM_TIMEOUT:?}; a new server needs {fresh}")
         })?;
         thread::sleep(Duration::from_millis(100));
     };
-    let defragmented_after = defragment.join().expect("the defragmenting client").map_err(Failure::Wrong)?;
+    let defragmented_after =
+        defragment.join().expect("the Defragment thread panicked").map_err(Failure::Wrong)?;
     Ok(Shrunk { small_after, defragmented_after, size: status(address)?.db_size })
 }
 
-/// Calls `Defragment` until it answers; a connection waits ten seconds, reclaim may take longer.
+/// Calls `Defragment` until it returns. Reclaim may outlast the client's read timeout, so the call is
+/// retried.
 fn defragment(address: SocketAddr, begun: Instant) -> Result<Duration, Failure> {
     loop {
         let mut client = Client::open(address)?;
@@ -110,11 +125,11 @@ fn defragment(address: SocketAddr, begun: Instant) -> Result<Duration, Failure> 
             answer.map_err(|status| Failure::Wrong(format!("defragment: {status:?}")))?;
             return Ok(begun.elapsed());
         }
-        ensure(begun.elapsed() < 2 * WITHIN, || "Defragment does not come back".to_owned())?;
+        ensure(begun.elapsed() < RECLAIM_TIMEOUT, || "Defragment did not return".to_owned())?;
     }
 }
 
-/// Size of a server that has only the keys that stay.
+/// Returns the database size in bytes of a new server that holds only the kept keys.
 fn fresh_size(binary: &Binary, keys: u64) -> Result<i64, Failure> {
     let server = Server::start(binary, &["--quota-backend-bytes=8589934592"])?;
     let kept = (0..keys).filter(|number| number % KEEP == 0);
@@ -132,7 +147,7 @@ fn value(number: u64) -> Vec<u8> {
     value
 }
 
-/// One operation for each key, many in a transaction, many transactions at once.
+/// Applies `operation` to each of the key numbers, in large pipelined transactions.
 pub(super) fn fill(
     address: SocketAddr,
     numbers: impl IntoIterator<Item = u64>,
@@ -143,7 +158,7 @@ pub(super) fn fill(
     let mut batch = Vec::new();
     let finish = |client: &mut Client, stream| -> Result<(), Failure> {
         let answer = client.finish::<pb::TxnResponse>(stream)?;
-        answer.map(|_| ()).map_err(|status| Failure::Wrong(format!("filling: {status:?}")))
+        answer.map(|_| ()).map_err(|status| Failure::Wrong(format!("bulk write failed: {status:?}")))
     };
     let mut numbers = numbers.into_iter().peekable();
     while let Some(number) = numbers.next() {
@@ -166,7 +181,8 @@ fn status(address: SocketAddr) -> Result<pb::StatusResponse, Failure> {
     Client::open(address)?.status()?.map_err(|status| Failure::Wrong(format!("status: {status:?}")))
 }
 
-/// Puts of a few keys, one at a time, for `least` and for as long as `on` says.
+/// Measures sequential puts to 100 keys for at least `min_duration`, and then while `keep_going` returns
+/// true.
 fn measure(address: SocketAddr, least: Duration, on: impl Fn() -> bool) -> Result<Times, Failure> {
     let mut client = Client::open(address)?;
     let (mut times, begun) = (Vec::new(), Instant::now());

@@ -1,4 +1,7 @@
-//! A member whose host gives it too little: nobody takes its log lines, a crowd takes its descriptors, its memory is taken away.
+//! Checks a member whose host runs short of resources.
+//!
+//! The member must keep serving when its log output is blocked and when idle connections compete for its file
+//! descriptors. After an OOM kill, it must still have every acknowledged write.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -17,26 +20,30 @@ use crate::harness::server::{Binary, START_MAX, Server, Site};
 use super::memory::MemoryGroup;
 use super::{Failure, Verdict, answered, ensure, wait_until};
 
-/// How long clients write while no line is taken.
+/// The duration of the writes while the log output is blocked.
 const UNHEARD: Duration = Duration::from_secs(2);
-/// Files that the member may have open,
+/// The limit on the member's open files.
 const FILES_MAX: usize = 256;
-/// and connections at each of its ports: more than that.
+/// The number of idle connections to each port. It exceeds the limit on open files.
 const CROWD: usize = 300;
 const VALUE_LEN: usize = 1 << 20;
-/// What a member is told that it may have,
+/// The memory limit that the member sees at startup.
 const MEMORY_BYTES: u64 = 1 << 30;
-/// and what it gets once it serves.
+/// The additional memory that the member may use once the limit is lowered.
 const MEMORY_BYTES_LEFT: u64 = 64 << 20;
 
-/// Runs all. Beside the crowd a store of `mib` MiB is read, and a part of it written again.
+/// Runs all scenarios. `mib` is the amount of data, in MiB, that is read while descriptors are scarce.
+///
+/// # Errors
+///
+/// Fails if the member stops serving or loses an acknowledged write.
 pub fn run(binary: &Binary, mib: u64) -> Verdict {
     let said = [
         unheard(binary, |pipe| format!("exec \"$0\" \"$@\" 2>'{pipe}'"))?,
         unheard(binary, |pipe| format!("exec \"$0\" \"$@\" --log-outputs='{pipe}'"))?,
     ];
     Ok(format!(
-        "{} puts beside a full standard error, {} beside a log file that takes nothing; {}; {}",
+        "{} puts with stderr blocked, {} with the log file blocked; {}; {}",
         said[0],
         said[1],
         crowded(binary, mib)?,
@@ -44,19 +51,21 @@ pub fn run(binary: &Binary, mib: u64) -> Verdict {
     ))
 }
 
-/// `binary`, which a shell starts by `script`.
+/// Returns a copy of `binary` that is started by the shell command `script`.
 fn by_shell(binary: &Binary, script: String) -> Binary {
     Binary { launcher: vec!["sh".to_owned(), "-c".to_owned(), script], ..binary.clone() }
 }
 
-/// Every request is worth a line, and those go into a full pipe, by the `script` for its name. How many puts were answered.
+/// Writes to a server that logs every request into a full pipe, and returns the number of completed puts.
+///
+/// `script` returns the shell command that directs the log to the pipe with the given path.
 fn unheard(binary: &Binary, script: impl Fn(&str) -> String) -> Result<u64, Failure> {
-    let scratch = Scratch::new("unheard")?;
+    let scratch = Scratch::new("blocked-log")?;
     let path = scratch.path().join("pipe");
     let _pipe = full_pipe(&path)?;
     let binary = by_shell(binary, script(&path.display().to_string()));
-    let server = Server::launch(&binary, Site::new("unheard")?, &["--warning-apply-duration=1ns"])?;
-    ensure(lets_in(&server), || "it does not start without being heard".to_owned())?;
+    let server = Server::launch(&binary, Site::new("blocked-log")?, &["--warning-apply-duration=1ns"])?;
+    ensure(lets_in(&server), || "the server does not start while its log is blocked".to_owned())?;
     let (mut client, begun, mut puts) = (Client::open(server.client())?, Instant::now(), 0);
     while begun.elapsed() < UNHEARD {
         answered(client.put(b"key", b"value"))?;
@@ -65,7 +74,7 @@ fn unheard(binary: &Binary, script: impl Fn(&str) -> String) -> Result<u64, Fail
     Ok(puts)
 }
 
-/// A named pipe without room, which stays so for as long as this end is open.
+/// Creates a named pipe and fills it. It stays full for as long as the returned file is open.
 fn full_pipe(path: &Path) -> Result<File, Failure> {
     mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR)?;
     let mut pipe = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
@@ -77,21 +86,23 @@ fn full_pipe(path: &Path) -> Result<File, Failure> {
     }
 }
 
-/// Crowds at both ports take what they can get. The member still opens every file that it needs, and takes newcomers when they
-/// have gone.
+/// Opens more connections to both ports than the member has descriptors.
+///
+/// The member must still be able to open every file that it needs, and must accept new clients once the
+/// connections are closed.
 fn crowded(binary: &Binary, mib: u64) -> Verdict {
-    /// Enough for new files of log and history, and a checkpoint.
+    /// Enough data to require new WAL and history files and a checkpoint.
     const WRITTEN_MIB: u64 = 160;
     let mut binary = by_shell(binary, format!("ulimit -n {FILES_MAX} && exec \"$0\" \"$@\""));
     binary.flags.push("--quota-backend-bytes=-1".to_owned());
     let mut server = Server::start(&binary, &[])?;
     write(&mut Client::open(server.client())?, mib)?;
-    // Nothing is in memory after it, and no file open.
+    // After the restart, no data is cached and no data file is open.
     server.kill_and_restart(&binary)?;
     let mut client = Client::open(server.client())?;
     answered(client.status())?;
     let ports = [server.client(), server.site().peer()];
-    // Who says nothing is sent away after ten seconds.
+    // Send one request on each connection, because the server closes silent ones after ten seconds.
     let crowd = ports.into_iter().flat_map(|port| [port; CROWD]).map(|port| {
         let mut stream = TcpStream::connect(port)?;
         let _ = stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n");
@@ -99,23 +110,23 @@ fn crowded(binary: &Binary, mib: u64) -> Verdict {
     });
     let crowd = crowd.collect::<Result<Vec<_>, Failure>>()?;
     let is_told = server.wait_for_line("too many connections", START_MAX);
-    ensure(is_told, || format!("nothing is said of the crowd: {:#?}", server.log()))?;
+    ensure(is_told, || format!("the connection limit was not logged: {:#?}", server.log()))?;
     let worked = read(&mut client, mib).and_then(|()| write(&mut client, WRITTEN_MIB));
-    worked
-        .map_err(|failure| Failure::Wrong(format!("beside a crowd: {failure}: {:?}", server.log().last())))?;
+    worked.map_err(|failure| {
+        Failure::Wrong(format!("at the connection limit: {failure}: {:?}", server.log().last()))
+    })?;
     let open = std::fs::read_dir(format!("/proc/{}/fd", server.id()))?.count();
     drop(crowd);
-    ensure(lets_in(&server), || "nobody is let in after the crowd".to_owned())?;
-    Ok(format!(
-        "{mib} MiB read and {WRITTEN_MIB} written beside a crowd, with {open} of {FILES_MAX} descriptors"
-    ))
+    ensure(lets_in(&server), || "new clients are rejected after the idle connections closed".to_owned())?;
+    Ok(format!("{mib} MiB read and {WRITTEN_MIB} MiB written with {open} of {FILES_MAX} descriptors in use"))
 }
 
-/// The kernel ends the member amid writes, for its control group has no memory any more. All that was answered is there.
+/// Lowers the cgroup limit so that the kernel kills the member during writes, and checks that every
+/// acknowledged write survives.
 fn out_of_memory(binary: &Binary) -> Verdict {
     let group = match MemoryGroup::new(MEMORY_BYTES) {
         Ok(group) => group,
-        Err(why) => return Ok(format!("no memory was taken away: {why}")),
+        Err(why) => return Ok(format!("the OOM scenario was skipped: {why}")),
     };
     let mut server = Server::start(&group.around(binary)?, &[])?;
     let (mut client, mut written) = (Client::open(server.client())?, 0);
@@ -124,13 +135,13 @@ fn out_of_memory(binary: &Binary) -> Verdict {
         written += 1;
     }
     let is_killed = wait_until(START_MAX, || group.kills() != Some(0)).is_some();
-    ensure(is_killed, || format!("{written} MiB were written, and nobody was killed"))?;
+    ensure(is_killed, || format!("no OOM kill happened after writing {written} MiB"))?;
     server.kill_and_restart(binary)?;
     read(&mut Client::open(server.client())?, written)?;
-    Ok(format!("{written} MiB outlived a kill for want of memory"))
+    Ok(format!("{written} MiB survived an OOM kill"))
 }
 
-/// Whether a newcomer is served, now or soon.
+/// Waits until the server serves a new connection. Returns false on timeout.
 fn lets_in(server: &Server) -> bool {
     let serves = || Client::open(server.client()).is_ok_and(|mut client| client.status().is_ok());
     wait_until(START_MAX, serves).is_some()
@@ -155,7 +166,8 @@ fn key(number: u64) -> Vec<u8> {
     format!("value/{number}").into_bytes()
 }
 
-/// Of a short value beside each long one: those are read in another way, with descriptors of its own.
+/// Returns the key of the short value that accompanies each long one. The server reads short values through a
+/// different path, which needs its own descriptors.
 fn mark(number: u64) -> Vec<u8> {
     format!("mark/{number}").into_bytes()
 }

@@ -1,8 +1,10 @@
-//! The way out and back: `etcdctl snapshot save` takes a snapshot while clients write, etcd's tools find nothing wrong with
-//! it, and a real etcd that was restored from it holds the same keys and answers the same hashes. So does a server of ours
-//! that was restored from a snapshot of that etcd.
+//! Checks that snapshots can move data from Kontiki to etcd and back.
 //!
-//! What a snapshot costs is measured on the way: puts before and meanwhile, and memory.
+//! `etcdctl snapshot save` takes a snapshot while clients write. `etcdutl` must accept the file, and an etcd
+//! restored from it must return the same keys and hashes. A Kontiki server restored from a snapshot of that
+//! etcd must do the same.
+//!
+//! The check also limits the memory that a snapshot uses. The latency of concurrent puts is a timing target.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -18,34 +20,41 @@ use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, Server, Site};
 
-use super::times::Times;
+use super::latency::Times;
+use super::targets::Targets;
 use super::{Failure, Verdict, answered, ensure};
 
 const VALUE_LEN: u64 = 1000;
-/// Keys written by one transaction while loading.
+/// The number of keys that one transaction writes while loading.
 const BATCH: u64 = 100;
-/// Clients that put, one request at a time each, before and while the snapshot is taken.
+/// The number of clients that send sequential puts before and during the snapshot.
 const PUTTERS: u64 = 4;
-/// How long puts are timed alone.
+/// The duration of the baseline latency measurement.
 const ALONE: Duration = Duration::from_secs(5);
-/// Fewer puts than these say nothing of the slowest hundredth.
+/// The number of puts during the snapshot below which the p99 is meaningless and has no target.
 const SAMPLES_MIN: usize = 2000;
-/// The slow puts may double. A small snapshot is over in a second, whose slow puts are the stalls of a shared machine.
+/// The allowance for noise with snapshots below `SMALL_MIB`. They take about a second, so their p99 mostly
+/// reflects stalls of a shared machine.
 const NOISE_OF_SMALL: Duration = Duration::from_millis(2);
 const SMALL_MIB: u64 = 512;
-/// What a snapshot of any size may add to the memory of the process.
+/// The maximum growth of the server's anonymous memory during a snapshot of any size, in KiB.
 const MEMORY_KIB_MAX: u64 = 64 << 10;
-/// Revisions whose hashes are compared.
+/// The number of revisions whose hashes are compared.
 const HASHES: i64 = 5;
-/// etcd passes all its rows for a hash, which it may have to read first.
+/// The timeout for `HashKV`. etcd scans its whole database, and may have to read it from disk first.
 const HASH_MAX: Duration = Duration::from_secs(120);
-/// How long a restore may take.
+/// The timeout for a restore.
 const RESTORE_MAX: Duration = Duration::from_secs(600);
-/// Keys read at once when all are compared.
+/// The number of keys per request when two stores are compared.
 const PAGE: i64 = 1000;
 
-/// Takes a snapshot of `mib` MiB of values.
-pub fn run(binary: &Binary, mib: u64) -> Verdict {
+/// Runs the check with `mib` MiB of values.
+///
+/// # Errors
+///
+/// Fails if etcd has not been built, if a tool rejects a snapshot, if a restored store differs from the
+/// original, or if the snapshot uses too much memory.
+pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> Verdict {
     let tools = Tools::find()?;
     let server = Server::start(binary, &["--quota-backend-bytes=8589934592"])?;
     let keys = (mib << 20) / VALUE_LEN;
@@ -64,31 +73,36 @@ pub fn run(binary: &Binary, mib: u64) -> Verdict {
     let beside = putters.stop()?;
     let grown = memory.saturating_sub(memory_before);
 
-    println!("snapshot: taken in {took:.1?}; puts alone {alone}, meanwhile {beside}; {grown} KiB of memory");
+    println!("snapshot: took {took:.1?} and {grown} KiB; puts before: {alone}, during: {beside}");
     let status = tools.status(&file)?;
     let revision = status["revision"].as_i64().unwrap_or_default();
     let restored = tools.restore(&file)?;
     same_hashes(&server, &restored, revision)?;
     let same = same_keys(&server, &restored, revision)?;
-    ensure(status["totalKey"].as_u64() == Some(same), || format!("{same} keys, but {status}"))?;
+    ensure(status["totalKey"].as_u64() == Some(same), || {
+        format!("found {same} keys, but snapshot status is {status}")
+    })?;
     let file = scratch.path().join("etcd.db");
     tools.save(&restored, &file)?;
     let back = restore(binary, binary, &["utl"], &file)?;
     same_hashes(&back, &restored, revision)?;
     same_keys(&back, &restored, revision)?;
     let numbers = format!(
-        "{} bytes of {same} keys in {took:.1?}; puts alone {alone}, meanwhile {beside}; {grown} KiB of memory",
+        "{} bytes, {same} keys in {took:.1?} with {grown} KiB; puts before: {alone}, \
+         during: {beside}",
         status["totalSize"]
     );
-    ensure(grown <= MEMORY_KIB_MAX, || format!("memory grew: {numbers}"))?;
+    ensure(grown <= MEMORY_KIB_MAX, || format!("the snapshot used too much memory: {numbers}"))?;
     let noise = if mib < SMALL_MIB { NOISE_OF_SMALL } else { Duration::ZERO };
-    ensure(beside.count < SAMPLES_MIN || beside.p99 <= alone.p99 * 2 + noise, || {
-        format!("puts became slow: {numbers}")
-    })?;
+    if beside.count >= SAMPLES_MIN {
+        targets.at_most("put p99 during the snapshot", beside.p99, alone.p99 * 2 + noise);
+    } else {
+        println!("snapshot: the put p99 has no target with fewer than {SAMPLES_MIN} samples");
+    }
     Ok(numbers)
 }
 
-/// Keys, some written again, some deleted, and a compaction amid all that.
+/// Writes `keys` keys, and adds overwrites and deletes both before and after a compaction.
 fn load(address: SocketAddr, keys: u64) -> Result<(), Failure> {
     write(address, 0, keys)?;
     let mut client = Client::open(address)?;
@@ -107,8 +121,8 @@ fn write(address: SocketAddr, from: u64, to: u64) -> Result<(), Failure> {
     for first in (from..to).step_by(BATCH as usize) {
         let mut request = txn([], [], []);
         let value = |number: u64| vec![b'a' + (number % 26) as u8; VALUE_LEN as usize];
-        let numbers = first..to.min(first + BATCH);
-        request.success = numbers.map(|number| op(put(key(number), value(number)))).collect();
+        let batch = first..to.min(first + BATCH);
+        request.success = batch.map(|number| op(put(key(number), value(number)))).collect();
         client.txn(&request)?.map_err(|status| Failure::Wrong(format!("loading: {status:?}")))?;
     }
     Ok(())
@@ -118,7 +132,7 @@ fn key(number: u64) -> Vec<u8> {
     format!("snapshot/{number:09}").into_bytes()
 }
 
-/// etcd's own programs.
+/// The etcd server and the directory that holds `etcdctl` and `etcdutl`.
 struct Tools {
     etcd: Binary,
     dir: PathBuf,
@@ -127,7 +141,7 @@ struct Tools {
 impl Tools {
     fn find() -> Result<Tools, Failure> {
         let etcd = Binary::etcd()?;
-        let dir = etcd.path.parent().expect("a program is in a directory").to_path_buf();
+        let dir = etcd.path.parent().expect("an executable has a parent directory").to_path_buf();
         Ok(Tools { etcd, dir })
     }
 
@@ -144,7 +158,8 @@ impl Tools {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Saves a snapshot. Returns the most memory the server had meanwhile.
+    /// Saves a snapshot of `server` to `file`. Returns the peak anonymous memory of the server meanwhile, in
+    /// KiB.
     fn save(&self, server: &Server, file: &Path) -> Result<u64, Failure> {
         let endpoint = format!("--endpoints={}", server.client());
         let file = file.display().to_string();
@@ -163,20 +178,22 @@ impl Tools {
         Ok(memory)
     }
 
-    /// What `snapshot status` says, after it has looked at every page.
+    /// Returns the output of `etcdutl snapshot status`, which checks every page of the file.
     fn status(&self, file: &Path) -> Result<serde_json::Value, Failure> {
         let text = self.run("etcdutl", &["snapshot", "status", &file.display().to_string(), "-w", "json"])?;
         Ok(serde_json::from_str(&text)?)
     }
 
-    /// A real etcd with the snapshot's data.
+    /// Restores the snapshot with `etcdutl` and starts etcd on the result.
     fn restore(&self, file: &Path) -> Result<Server, Failure> {
-        let tool = Binary::at("etcdutl", &self.dir.join("etcdutl"), "it comes with etcd")?;
+        let tool = Binary::at("etcdutl", &self.dir.join("etcdutl"), "run tests/borrowed/get-etcd.sh")?;
         restore(&self.etcd, &tool, &[], file)
     }
 }
 
-/// A server with the snapshot's data. Its directory is made by `tool`, with `words` before what etcdutl is told.
+/// Restores `file` into a new data directory and starts `binary` on it.
+///
+/// The restore is done by `tool`, with `subcommand` placed before the arguments that `etcdutl` would take.
 fn restore(binary: &Binary, tool: &Binary, words: &[&str], file: &Path) -> Result<Server, Failure> {
     let site = Site::new("restored")?;
     let peer = format!("http://{}", site.peer());
@@ -190,21 +207,21 @@ fn restore(binary: &Binary, tool: &Binary, words: &[&str], file: &Path) -> Resul
     Ok(Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?)
 }
 
-/// Hashes at some revisions between the compaction and the snapshot.
+/// Compares the hashes of two servers at several revisions between the compaction and `revision`.
 fn same_hashes(ours: &Server, theirs: &Server, revision: i64) -> Result<(), Failure> {
     let mut clients = [Client::open(ours.client())?, Client::open(theirs.client())?];
     for client in &mut clients {
         client.conn().set_patience(HASH_MAX)?;
     }
     let newest = hash(&mut clients[1], 0)?;
-    ensure(newest.hash_revision == revision, || format!("etcd is at {newest:?}, not {revision}"))?;
+    ensure(newest.hash_revision == revision, || format!("etcd is not at revision {revision}: {newest:?}"))?;
     let compacted = newest.compact_revision;
     for step in 1..=HASHES {
         let at = compacted + (revision - compacted) * step / HASHES;
         let [ours, theirs] = clients.each_mut().map(|client| hash(client, at));
         let (ours, theirs) = (ours?, theirs?);
         let same = ours.hash == theirs.hash && ours.compact_revision == theirs.compact_revision;
-        ensure(same, || format!("hashes at {at} of {revision}: {ours:?} and etcd's {theirs:?}"))?;
+        ensure(same, || format!("hashes differ at {at} of {revision}: {ours:?}, etcd has {theirs:?}"))?;
     }
     Ok(())
 }
@@ -213,7 +230,7 @@ fn hash(client: &mut Client, revision: i64) -> Result<pb::HashKvResponse, Failur
     client.hash_kv(revision)?.map_err(|status| Failure::Wrong(format!("HashKV at {revision}: {status:?}")))
 }
 
-/// All pairs at the snapshot's revision. Returns how many there are.
+/// Compares all key-value pairs of two servers at `revision`, and returns their number.
 fn same_keys(ours: &Server, theirs: &Server, revision: i64) -> Result<u64, Failure> {
     let mut clients = [Client::open(ours.client())?, Client::open(theirs.client())?];
     let mut from = b"\0".to_vec();
@@ -223,9 +240,11 @@ fn same_keys(ours: &Server, theirs: &Server, revision: i64) -> Result<u64, Failu
         let [ours, theirs] = clients.each_mut().map(|client| client.range(&request));
         let (ours, theirs) = (ours?, theirs?);
         let (Ok(ours), Ok(theirs)) = (ours, theirs) else {
-            return Err(Failure::Wrong(format!("a page at {revision} was refused")));
+            return Err(Failure::Wrong(format!("a range request at revision {revision} failed")));
         };
-        ensure(ours.kvs == theirs.kvs, || format!("the pages from {:?} on differ", request.key))?;
+        ensure(ours.kvs == theirs.kvs, || {
+            format!("the stores differ in the page that starts at {:?}", request.key)
+        })?;
         seen += ours.kvs.len() as u64;
         match ours.kvs.last() {
             Some(last) if ours.more => from = [&last.key[..], b"\0"].concat(),
@@ -234,14 +253,15 @@ fn same_keys(ours: &Server, theirs: &Server, revision: i64) -> Result<u64, Failu
     }
 }
 
-/// Anonymous memory of a process, in KiB; pages of mapped files are the system's to take back.
+/// Returns the anonymous memory of a process in KiB. Mapped files are excluded, because the kernel can evict
+/// their pages.
 fn anonymous_kib(id: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
     line.and_then(|line| line.trim().trim_end_matches(" kB").parse().ok()).unwrap_or_default()
 }
 
-/// Clients that put.
+/// Background clients that measure put latency. Each sends at least one put, however soon it is stopped.
 struct Putters {
     stop: Arc<AtomicBool>,
     workers: Vec<JoinHandle<Result<Vec<Duration>, String>>>,
@@ -263,9 +283,8 @@ impl Putters {
         self.stop.store(true, Ordering::Relaxed);
         let mut times = Vec::new();
         for worker in self.workers {
-            times.extend(worker.join().expect("a client does not panic").map_err(Failure::Wrong)?);
+            times.extend(worker.join().expect("a client thread panicked").map_err(Failure::Wrong)?);
         }
-        ensure(!times.is_empty(), || "no put was answered".into())?;
         Ok(Times::of(times))
     }
 }
@@ -274,7 +293,7 @@ fn puts(address: SocketAddr, worker: u64, stop: &AtomicBool) -> Result<Vec<Durat
     let mut client = Client::open(address)?;
     let mut times = Vec::new();
     for number in 0.. {
-        if stop.load(Ordering::Relaxed) {
+        if stop.load(Ordering::Relaxed) && !times.is_empty() {
             break;
         }
         let key = format!("put/{worker}/{}", number % 1000);

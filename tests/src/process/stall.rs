@@ -1,9 +1,8 @@
-//! A disk whose cold reads stall must not slow down what needs no cold read: puts and linearizable gets of keys that
-//! are in memory.
+//! Measures whether stalled disk reads delay requests that need no disk read.
 //!
-//! A server with many keys is started again with `--kontiki-stall-reads`, so that every read of cold data waits. Some
-//! keys are brought in; then puts and gets of those are timed, first alone, then while other clients ask for cold keys
-//! all the time.
+//! A server with many keys is restarted with `--kontiki-stall-reads`, which delays every read of cold data.
+//! The check loads a few keys into memory and times puts and linearizable gets of those keys: first alone,
+//! and then while other clients keep reading cold keys. The timing target is that the p99 at most doubles.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,32 +15,40 @@ use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::{Binary, Server};
 
-use super::times::Times;
+use super::latency::Times;
+use super::targets::Targets;
 use super::{Failure, Verdict, ensure};
 
 const KEYS: u64 = 100_000;
-/// Keys written by one transaction while loading.
+/// The number of keys that one transaction writes while loading.
 const BATCH: u64 = 100;
 const VALUE_LEN: usize = 100;
-/// The first keys are brought in and used.
+/// The number of keys, at the start of the key space, that are loaded into memory and measured.
 const RESIDENT: u64 = 50;
-/// How long each cold read waits.
+/// Delays each cold read by five seconds.
 const STALL: &str = "--kontiki-stall-reads=5s";
-/// Checkpoints fall into the measurements.
+/// Makes checkpoints frequent enough to occur during the measurements.
 const CHECKPOINTS: &str = "--kontiki-checkpoint-entries=400";
-/// Long enough that the log needs new space meanwhile.
+/// The size of the measured puts. It is large enough that the WAL needs new space during a measurement.
 const PUT_LEN: usize = 32 << 10;
-/// Clients that ask for cold keys, one request at a time each.
+/// The number of clients that read cold keys, each with one request in flight.
 const COLD_CLIENTS: u64 = 24;
-/// A key may be several cold reads away: pages, the table of its chunk, the record.
+/// The time after which a cold reader gives up and moves on to another key.
+const COLD_READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for loading the resident keys. One key may need several cold reads in sequence: index pages,
+/// the table of its history chunk, and the record.
 const RESIDENT_WITHIN: Duration = Duration::from_secs(60);
-/// How long each measurement takes.
+/// The duration of each measurement.
 const MEASURE: Duration = Duration::from_secs(12);
-/// The slow percentiles may double, and this much is noise.
+/// The allowance for noise that is added to the target.
 const NOISE: Duration = Duration::from_millis(1);
 
-/// Loads, restarts, measures and compares.
-pub fn run(binary: &Binary) -> Verdict {
+/// Takes the measurements and reports them to `targets`.
+///
+/// # Errors
+///
+/// Fails if the resident keys cannot be loaded or a request for one of them fails.
+pub fn run(binary: &Binary, targets: &mut Targets) -> Verdict {
     let server = Server::start(binary, &[])?;
     load(server.client())?;
     let (_, site) = server.terminate()?;
@@ -53,12 +60,9 @@ pub fn run(binary: &Binary) -> Verdict {
     let beside = measure(server.client())?;
     let answers = cold.stop();
     let numbers =
-        format!("alone {alone}; beside {COLD_CLIENTS} clients of cold keys {beside}; {answers} cold answers");
-    for (what, alone, beside) in [("gets", alone.gets, beside.gets), ("puts", alone.puts, beside.puts)] {
-        ensure(beside.p99 <= alone.p99 * 2 + NOISE, || {
-            format!("p99 of {what} more than doubled: {numbers}")
-        })?;
-    }
+        format!("baseline: {alone}; with {COLD_CLIENTS} cold readers: {beside}; {answers} cold reads done");
+    targets.at_most("get p99 during cold reads", beside.gets.p99, alone.gets.p99 * 2 + NOISE);
+    targets.at_most("put p99 during cold reads", beside.puts.p99, alone.puts.p99 * 2 + NOISE);
     Ok(numbers)
 }
 
@@ -77,17 +81,17 @@ fn load(address: SocketAddr) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reads and writes the resident keys until all answer: what a read or a write of them needs is then in memory.
+/// Reads and writes the resident keys until all requests succeed. Everything they need is then in memory.
 fn bring_in(address: SocketAddr) -> Result<(), Failure> {
     let deadline = Instant::now() + RESIDENT_WITHIN;
-    // An answer that takes too long is an error of the connection, and the next round finds more in memory.
+    // A slow response causes a read timeout, but the next attempt finds more data in memory.
     while !all_answer(address)? {
-        ensure(Instant::now() < deadline, || format!("keys are not in memory after {RESIDENT_WITHIN:?}"))?;
+        ensure(Instant::now() < deadline, || format!("the keys were not loaded within {RESIDENT_WITHIN:?}"))?;
     }
     Ok(())
 }
 
-/// Asks for all resident keys at once, then writes them all at once.
+/// Reads all resident keys concurrently and then writes them. Returns whether every request succeeded.
 fn all_answer(address: SocketAddr) -> Result<bool, Failure> {
     let mut client = Client::open(address)?;
     let mut all = true;
@@ -98,7 +102,7 @@ fn all_answer(address: SocketAddr) -> Result<bool, Failure> {
     }
     let mut client = Client::open(address)?;
     let sent: Vec<_> = (0..RESIDENT)
-        .map(|number| client.start(PUT, &put(key(number), "brought in")))
+        .map(|number| client.start(PUT, &put(key(number), "resident")))
         .collect::<Result<_, _>>()?;
     for stream in sent {
         all &= client.finish::<pb::PutResponse>(stream).is_ok_and(|answer| answer.is_ok());
@@ -121,7 +125,7 @@ impl std::fmt::Display for Measured {
     }
 }
 
-/// Gets and puts of resident keys by turns, one at a time.
+/// Measures alternating gets and puts of the resident keys, one request at a time.
 fn measure(address: SocketAddr) -> Result<Measured, Failure> {
     let mut client = Client::open(address)?;
     let value = vec![b'a'; PUT_LEN];
@@ -141,7 +145,7 @@ fn measure(address: SocketAddr) -> Result<Measured, Failure> {
     Ok(Measured { gets: Times::of(gets), puts: Times::of(puts) })
 }
 
-/// Clients that read keys nobody read before.
+/// Background clients that read keys that have not been read since the restart.
 struct ColdClients {
     stop: Arc<AtomicBool>,
     answers: Arc<AtomicU64>,
@@ -151,7 +155,8 @@ struct ColdClients {
 impl ColdClients {
     fn start(address: SocketAddr) -> ColdClients {
         let (stop, answers) = <(Arc<AtomicBool>, Arc<AtomicU64>)>::default();
-        // Far from each other and from the resident ones, each key once.
+        // The stride of 1009 keeps the keys far from each other and from the resident keys, and visits each
+        // once.
         let next = Arc::new(AtomicU64::new(1));
         let workers = (0..COLD_CLIENTS)
             .map(|_| {
@@ -159,9 +164,12 @@ impl ColdClients {
                 thread::spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
                         let Ok(mut client) = Client::open(address) else { return };
+                        if client.conn().set_patience(COLD_READ_TIMEOUT).is_err() {
+                            return;
+                        }
                         let number =
                             next.fetch_add(1, Ordering::Relaxed) * 1009 % (KEYS - RESIDENT) + RESIDENT;
-                        // Behind many others a cold read may take longer than a client waits.
+                        // A cold read that is queued behind many others may exceed the read timeout.
                         if client.range(&get(key(number))).is_ok_and(|answer| answer.is_ok()) {
                             answers.fetch_add(1, Ordering::Relaxed);
                         }
@@ -172,10 +180,10 @@ impl ColdClients {
         ColdClients { stop, answers, workers }
     }
 
-    /// How many cold reads were answered.
+    /// Stops the clients and returns the number of cold reads that completed.
     fn stop(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
-        self.workers.into_iter().for_each(|worker| worker.join().expect("a client does not panic"));
+        self.workers.into_iter().for_each(|worker| worker.join().expect("a client thread panicked"));
         self.answers.load(Ordering::Relaxed)
     }
 }

@@ -1,5 +1,8 @@
-//! What a first start costs: the time until it answers, and the bytes it writes for that. Once quickly, on any machine;
-//! and once as a figure, on a quiet one.
+//! Measures the first start of a server: the time until `/health` succeeds, the bytes written until then, and
+//! the size of the data directory.
+//!
+//! The `start` check ([`run`]) evaluates the best of a few starts and suits a busy machine. The `health`
+//! check ([`health`]) evaluates the median of many starts and needs an idle one.
 
 use std::fmt;
 use std::fs;
@@ -12,54 +15,63 @@ use std::time::{Duration, Instant};
 
 use crate::harness::server::{Binary, START_MAX, Server, Site};
 
+use super::targets::Targets;
 use super::{Failure, Verdict, ensure};
 
-/// Starts of [`run`], whose fastest is judged: what else runs on the machine makes starts slow, and none fast.
+/// The number of starts in [`run`]. The fastest one counts, because other load can only slow a start down.
 const STARTS: usize = 5;
-/// Starts of [`health`], whose median is judged.
+/// The number of starts in [`health`], where the median counts.
 const HEALTH_STARTS: usize = 15;
-/// From exec to an answer of /health.
+/// The target for the time from exec to the first successful `/health` response.
 const READY_WITHIN: Duration = Duration::from_millis(100);
-/// Written before the first answer.
+/// The maximum number of bytes written before that response.
 const WRITTEN_MAX: u64 = 16 << 20;
-/// Room of the data directory then.
+/// The maximum disk usage of the data directory at that time, in bytes.
 const SPACE_MAX: u64 = 32 << 20;
 
-/// A few starts, of which the fastest must be fast enough.
-pub fn run(binary: &Binary) -> Verdict {
+/// Starts the server a few times and evaluates the best start.
+///
+/// # Errors
+///
+/// Fails if the server does not become healthy, writes too much, or uses too much disk space.
+pub fn run(binary: &Binary, targets: &mut Targets) -> Verdict {
     let costs = Costs::of(binary, STARTS)?;
-    costs.check(0)?;
+    costs.check(0, targets)?;
     Ok(costs.to_string())
 }
 
-/// Starts with each of `drivers`, or with the subject's own if none is named, of which half must be fast enough.
-pub fn health(binary: &Binary, drivers: &[&str]) -> Verdict {
+/// Evaluates the median start on each of `drivers`, or with the flags of `binary` alone if the list is empty.
+///
+/// # Errors
+///
+/// Fails if the server does not become healthy, writes too much, or uses too much disk space.
+pub fn health(binary: &Binary, drivers: &[&str], targets: &mut Targets) -> Verdict {
     if drivers.is_empty() {
         let costs = Costs::of(binary, HEALTH_STARTS)?;
-        costs.check(HEALTH_STARTS / 2)?;
+        costs.check(HEALTH_STARTS / 2, targets)?;
         return Ok(costs.to_string());
     }
     let mut all = Vec::new();
     for driver in drivers {
         let mut binary = binary.clone();
         binary.flags.push(format!("--kontiki-driver={driver}"));
-        all.push(format!("{driver}: {}", health(&binary, &[])?));
+        all.push(format!("{driver}: {}", health(&binary, &[], targets)?));
     }
     Ok(all.join("; "))
 }
 
-/// What starts in new directories cost.
+/// The measurements of several starts, each in a new data directory.
 struct Costs {
-    /// Until /health answered, sorted.
+    /// The times until `/health` succeeded, in ascending order.
     times: Vec<Duration>,
-    /// Bytes written until then, sorted. What the server goes on to write is in it where this process was late to look.
+    /// The bytes written until then, in ascending order. A sample that is taken late includes later writes.
     written: Vec<u64>,
-    /// Bytes on disk, the most of all starts.
+    /// The largest disk usage of any start, in bytes.
     space: u64,
 }
 
 impl Costs {
-    /// One start after the other.
+    /// Starts the server `starts` times in sequence.
     fn of(binary: &Binary, starts: usize) -> Result<Costs, Failure> {
         let mut costs = Costs { times: Vec::new(), written: Vec::new(), space: 0 };
         for _ in 0..starts {
@@ -68,7 +80,9 @@ impl Costs {
             let begun = Instant::now();
             let server = Server::launch(binary, site, &[])?;
             while !is_healthy(address) {
-                ensure(begun.elapsed() < START_MAX, || format!("never healthy: {:?}", server.log()))?;
+                ensure(begun.elapsed() < START_MAX, || {
+                    format!("the server never became healthy: {:?}", server.log())
+                })?;
                 thread::sleep(Duration::from_millis(1));
             }
             costs.times.push(begun.elapsed());
@@ -80,12 +94,12 @@ impl Costs {
         Ok(costs)
     }
 
-    /// Whether the start that is `nth` from the best was good enough.
-    fn check(&self, nth: usize) -> Result<(), Failure> {
+    /// Evaluates the `nth` best start, counting from zero.
+    fn check(&self, nth: usize, targets: &mut Targets) -> Result<(), Failure> {
         let (time, written) = (self.times[nth], self.written[nth]);
-        ensure(time <= READY_WITHIN, || format!("later than {READY_WITHIN:?}: {self}"))?;
-        ensure(written <= WRITTEN_MAX, || format!("more than {} MiB: {self}", mib(WRITTEN_MAX)))?;
-        ensure(self.space <= SPACE_MAX, || format!("more than {} MiB: {self}", mib(SPACE_MAX)))
+        targets.at_most("time until healthy", time, READY_WITHIN);
+        ensure(written <= WRITTEN_MAX, || format!("wrote more than {} MiB: {self}", mib(WRITTEN_MAX)))?;
+        ensure(self.space <= SPACE_MAX, || format!("used more than {} MiB on disk: {self}", mib(SPACE_MAX)))
     }
 }
 
@@ -94,8 +108,8 @@ impl fmt::Display for Costs {
         let (middle, last) = (self.times.len() / 2, self.times.len() - 1);
         write!(
             f,
-            "{} starts, healthy after {:.1?} at least, {:.1?} in the middle, {:.1?} at most; {:.1} MiB written until then \
-             in the middle, {:.1} at most; {:.1} MiB on disk",
+            "{} starts, healthy after min {:.1?}, median {:.1?}, max {:.1?}; written until then: median \
+             {:.1} MiB, max {:.1} MiB; {:.1} MiB on disk",
             self.times.len(),
             self.times[0],
             self.times[middle],
@@ -111,7 +125,7 @@ fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-/// Whether GET /health says so now.
+/// Returns whether `GET /health` currently reports a healthy server.
 fn is_healthy(address: SocketAddr) -> bool {
     let ask = || -> io::Result<String> {
         let mut stream = TcpStream::connect(address)?;
@@ -124,15 +138,15 @@ fn is_healthy(address: SocketAddr) -> bool {
     ask().is_ok_and(|answer| answer.starts_with("HTTP/1.1 200") && answer.contains(r#""health":"true""#))
 }
 
-/// Bytes the process has sent towards the disk.
+/// Returns the number of bytes that the process has sent to the storage layer.
 fn bytes_written(process: u32) -> Result<u64, Failure> {
     let io = fs::read_to_string(format!("/proc/{process}/io"))?;
     let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     let bytes = line.and_then(|number| number.parse().ok());
-    bytes.ok_or_else(|| Failure::Broken(format!("/proc/{process}/io says {io:?}").into()))
+    bytes.ok_or_else(|| Failure::Broken(format!("no write_bytes in /proc/{process}/io: {io:?}").into()))
 }
 
-/// Room that everything below `path` takes.
+/// Returns the disk space in bytes that is allocated to the files under `path`.
 fn room_of(path: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(path)? {

@@ -1,5 +1,8 @@
-//! Many watchers under load, with compactions racing and clients that stop reading for a time: nothing may be lost,
-//! doubled, reordered or split, and a client that does not read may cost next to nothing.
+//! Checks thousands of watchers under write load, with concurrent compactions and clients that stop reading.
+//!
+//! No event may be lost, duplicated or reordered, and no revision may be split across responses. A client
+//! that has stopped reading must cost the server very little memory. Finally, a watcher must receive events
+//! from before a restart, which the server has to read from disk.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,47 +16,54 @@ use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::{Binary, Server};
 use crate::harness::watch::{Watch, watch_key, watch_range};
 
-use super::{Failure, Verdict, ensure};
+use super::targets::Targets;
+use super::{Failure, HANG_TIMEOUT, Verdict, ensure};
 
-/// Keys that are written.
+/// The number of distinct keys that are written.
 const KEYS: u64 = 1000;
 const WRITERS: u64 = 4;
 const WRITES_PER_SECOND: u64 = 1000;
 const STREAMS: u64 = 20;
-/// Clients that stop reading.
+/// The number of clients that stop reading for a while.
 const STALLED: u64 = 8;
-/// Watchers of all keys in each of those.
+/// The number of watchers on each stalled client. Each of them watches all keys.
 const STALLED_WATCHERS: u64 = 20;
-/// Revisions that a compaction leaves.
+/// The number of recent revisions that each compaction keeps.
 const KEPT: i64 = 500;
-/// What a client that does not read may cost.
+/// The maximum server memory, in bytes, that one stalled client may cost.
 const STALLED_BYTES_MAX: i64 = 1 << 20;
-/// Nothing for this long, and a stream has told all it has.
+/// Once the writers have stopped, a stream that is silent for this long is taken to be complete.
 const SILENCE: Duration = Duration::from_secs(2);
-/// Changes that a server reads from its disk after a restart, and what a value is long, so that it reads each for itself.
+/// The number of events that a watcher requests from before a restart.
 const COLD: i64 = 200;
+/// The size of their values in bytes. It is large enough that each one needs its own disk read.
 const COLD_LEN: usize = 20 << 10;
-/// Time for all of them.
+/// The target for the time to deliver all of those events.
 const COLD_WITHIN: Duration = Duration::from_secs(4);
 
-/// How much.
+/// The number of watchers and the length of the stall.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
-    /// Watchers of clients that read.
+    /// The total number of watchers on the clients that keep reading.
     pub watchers: u64,
-    /// For how long some do not.
+    /// The time for which the stalled clients do not read.
     pub stall: Duration,
 }
 
 impl Size {
-    /// For every change.
+    /// 2,000 watchers and a stall of 6 s.
     pub const SHORT: Size = Size { watchers: 2000, stall: Duration::from_secs(6) };
-    /// For an evening.
+    /// 10,000 watchers and a stall of 60 s.
     pub const LONG: Size = Size { watchers: 10_000, stall: Duration::from_secs(60) };
 }
 
-/// Runs it.
-pub fn run(binary: &Binary, size: Size) -> Verdict {
+/// Runs the check.
+///
+/// # Errors
+///
+/// Fails if a watcher is canceled or its events differ from the writes, or if stalled clients cost too much
+/// memory.
+pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> Verdict {
     let server = Server::start(binary, &[])?;
     let address = server.client();
     let shared = Arc::new(Shared::default());
@@ -65,6 +75,8 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
         .collect::<Result<_, _>>()?;
     let writers: Vec<_> = (0..WRITERS).map(|n| spawn_writer(address, n, &shared)).collect();
     let compactor = spawn_compactor(address, &shared);
+    // Measure how much memory grows in half of the stall time without a stall. Twice that amount is later
+    // subtracted from the growth during the stall.
     let warm = size.stall / 2;
     thread::sleep(warm);
     let before = resident(server.id());
@@ -94,17 +106,19 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
     }
     let each = (beside - 2 * alone).max(0) / STALLED as i64;
     let numbers = format!(
-        "{count} watchers were told {told} events of {} writes; a client that did not read for {:?} cost {} KiB",
+        "{count} watchers received {told} events for {} writes; a stall of {:?} cost {} KiB \
+         per client",
         written.len(),
         size.stall,
         each >> 10
     );
-    ensure(each < STALLED_BYTES_MAX, || format!("too much memory: {numbers}"))?;
+    ensure(each < STALLED_BYTES_MAX, || format!("stalled clients cost too much memory: {numbers}"))?;
     let cold = tell_the_past(binary)?;
-    Ok(format!("{numbers}; {COLD} changes from before a restart took {} ms", cold.as_millis()))
+    targets.at_most("delivery of events from disk", cold, COLD_WITHIN);
+    Ok(format!("{numbers}; {COLD} events from before a restart took {} ms", cold.as_millis()))
 }
 
-/// How long a watcher is told of changes that left memory with the process before.
+/// Returns how long a watcher takes to receive events that were written before a restart.
 fn tell_the_past(binary: &Binary) -> Result<Duration, Failure> {
     let mut server = Server::start(binary, &[])?;
     let mut client = Client::open(server.client())?;
@@ -118,27 +132,26 @@ fn tell_the_past(binary: &Binary) -> Result<Duration, Failure> {
     watch.create(pb::WatchCreateRequest { start_revision: 2, ..Keys::All.create() })?;
     let mut told = 0;
     while told < COLD {
-        let left = COLD_WITHIN.saturating_sub(begun.elapsed());
-        let heard = watch.hear(left)?;
+        let heard = watch.hear(HANG_TIMEOUT)?;
         ensure(heard.is_some(), || {
-            format!("after a restart {told} of {COLD} old changes were told in {COLD_WITHIN:?}")
+            format!("after a restart, a watcher received only {told} of {COLD} old events")
         })?;
         told += heard.map_or(0, |heard| heard.events.len() as i64);
     }
     Ok(begun.elapsed())
 }
 
-/// What the threads share.
+/// The state shared by all client threads.
 #[derive(Debug, Default)]
 struct Shared {
     stop: AtomicBool,
-    /// Those that stop reading do not read.
+    /// Whether the stalling clients have currently stopped reading.
     stalled: AtomicBool,
-    /// Newest revision that was acknowledged.
+    /// The newest acknowledged revision.
     revision: AtomicI64,
 }
 
-/// What a watcher watches.
+/// The keys that a watcher watches: one key, a group of ten consecutive keys, or all keys.
 #[derive(Clone, Copy, Debug)]
 enum Keys {
     One(u64),
@@ -164,7 +177,8 @@ impl Keys {
     }
 }
 
-/// One in a hundred watches ten keys, and one of each stream all of them.
+/// Chooses the keys for `count` watchers on one stream. The first watches all keys, one in a hundred watches
+/// ten keys, and the others watch one.
 fn keys_of(stream: u64, count: u64) -> Vec<Keys> {
     let keys = |n: u64| match n {
         0 => Keys::All,
@@ -178,7 +192,7 @@ fn name(key: u64) -> Vec<u8> {
     format!("watched/{key:04}").into_bytes()
 }
 
-/// Key by revision.
+/// The number of the key that was written at each revision.
 type Written = BTreeMap<i64, u64>;
 
 fn spawn_writer(
@@ -215,7 +229,7 @@ fn spawn_compactor(address: SocketAddr, shared: &Arc<Shared>) -> JoinHandle<Resu
             thread::sleep(Duration::from_secs(1));
             let revision = shared.revision.load(Ordering::Relaxed) - KEPT;
             if revision > 0 {
-                // The same revision twice is refused.
+                // Compacting twice at the same revision fails, which is harmless.
                 let _ = client.compact(revision, false)?;
             }
         }
@@ -224,10 +238,10 @@ fn spawn_compactor(address: SocketAddr, shared: &Arc<Shared>) -> JoinHandle<Resu
 }
 
 fn join<T>(worker: JoinHandle<Result<T, Failure>>) -> Result<T, Failure> {
-    worker.join().expect("a client does not panic")
+    worker.join().expect("a client thread panicked")
 }
 
-/// A client with one stream.
+/// A client with one watch stream, which a background thread reads.
 struct Stream {
     watchers: u64,
     keys: Vec<Keys>,
@@ -246,7 +260,7 @@ impl Stream {
             watch.create(keys.create())?;
         }
         for n in 0..keys.len() {
-            let created = watch.hear(Duration::from_secs(10))?.filter(|response| response.created);
+            let created = watch.hear(HANG_TIMEOUT)?.filter(|response| response.created);
             ensure(created.is_some_and(|response| response.watch_id == n as i64), || {
                 format!("watcher {n} was not created")
             })?;
@@ -256,7 +270,7 @@ impl Stream {
         Ok(Stream { watchers: keys.len() as u64, keys, reader })
     }
 
-    /// Compares what was told with what was written; returns how many events that was.
+    /// Compares each watcher's events with the writes, and returns the total number of events.
     fn check(self, written: &Written) -> Result<usize, Failure> {
         let told = join(self.reader)?;
         for (keys, told) in self.keys.iter().zip(&told) {
@@ -267,14 +281,18 @@ impl Stream {
                 .collect();
             ensure(*told == expected, || {
                 let at = told.iter().zip(&expected).take_while(|(told, expected)| told == expected).count();
-                format!("{keys:?} was told {} events of {}: they differ at {at}", told.len(), expected.len())
+                format!(
+                    "{keys:?} received {} of {} events; first difference at {at}",
+                    told.len(),
+                    expected.len()
+                )
             })?;
         }
         Ok(told.iter().map(Vec::len).sum())
     }
 }
 
-/// Reads until all is told; the revisions that each watcher was told.
+/// Reads the stream until it is complete, and returns the event revisions that each watcher received.
 fn read(mut watch: Watch, count: usize, shared: &Shared, stalls: bool) -> Result<Vec<Vec<i64>>, Failure> {
     let mut told = vec![Vec::new(); count];
     loop {
@@ -290,7 +308,7 @@ fn read(mut watch: Watch, count: usize, shared: &Shared, stalls: bool) -> Result
             }
             continue;
         };
-        ensure(!response.canceled, || format!("cancelled: {response:?}"))?;
+        ensure(!response.canceled, || format!("a watcher was canceled: {response:?}"))?;
         let revisions = &mut told[response.watch_id as usize];
         let last = revisions.last().copied().unwrap_or(0);
         for event in &response.events {
@@ -298,11 +316,11 @@ fn read(mut watch: Watch, count: usize, shared: &Shared, stalls: bool) -> Result
         }
         let first =
             response.events.first().and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
-        ensure(first > last, || format!("{first} came after {last}, in another response"))?;
+        ensure(first > last, || format!("a response starts at revision {first} after {last} was sent"))?;
     }
 }
 
-/// Resident memory of a process, in bytes.
+/// Returns the resident size of a process in bytes.
 fn resident(process: u32) -> i64 {
     let statm = std::fs::read_to_string(format!("/proc/{process}/statm")).unwrap_or_default();
     let pages: i64 = statm.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);

@@ -1,6 +1,8 @@
-// Package testserver stands in for k8s.io/apiserver/pkg/storage/etcd3/testserver: same functions, but the server is a
-// program of its own, named by ETCD_UNDER_TEST, where the original embeds etcd. So the tests of apiserver judge any
-// etcd-compatible server, each on a new one. run.sh puts this file in the place of the original.
+// Package testserver replaces k8s.io/apiserver/pkg/storage/etcd3/testserver.
+//
+// It has the same functions as the original. Instead of embedding etcd, it starts the program named by
+// ETCD_UNDER_TEST, so that apiserver's tests can run against any etcd-compatible server. Each test gets a new
+// server. run.sh copies this file over the original.
 package testserver
 
 import (
@@ -23,18 +25,18 @@ import (
 )
 
 const (
-	startMax  = 60 * time.Second
-	dialMax   = 10 * time.Second
-	readyLine = "ready to serve client requests"
+	startTimeout = 60 * time.Second
+	dialTimeout  = 10 * time.Second
+	readyLine    = "ready to serve client requests"
 )
 
-// NewTestConfig names one member's free ports and its data directory. Tests change a few fields of it; arguments says
-// which of them reach the server.
+// NewTestConfig returns the configuration of a single member with free ports and a temporary data directory.
+// Tests may change its fields, but only those that the function arguments reads are passed to the server.
 func NewTestConfig(t testing.TB) *embed.Config {
 	t.Helper()
 	client, peer := freeURL(t), freeURL(t)
 	config := embed.NewConfig()
-	// As the original: some tests allow a compaction 100 ms.
+	// The original disables fsync too, because some tests allow only 100 ms for a compaction.
 	config.UnsafeNoFsync = true
 	config.Dir = filepath.Join(t.TempDir(), "data")
 	config.ListenClientUrls, config.AdvertiseClientUrls = []url.URL{client}, []url.URL{client}
@@ -43,8 +45,8 @@ func NewTestConfig(t testing.TB) *embed.Config {
 	return config
 }
 
-// RunEtcd starts the server and returns a client that records what it sends, as the original does. The server ends
-// with the test; that it ended before fails the test.
+// RunEtcd starts the server and, like the original, returns a client that records its requests. The server is
+// killed when the test ends. If it exits earlier, the test fails.
 func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 	t.Helper()
 	if config == nil {
@@ -58,7 +60,7 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 	client, err := kubernetes.New(clientv3.Config{
 		TLS:         tls,
 		Endpoints:   strings.Split(join(config.AdvertiseClientUrls), ","),
-		DialTimeout: dialMax,
+		DialTimeout: dialTimeout,
 		Logger:      zap.NewNop(),
 	})
 	if err != nil {
@@ -70,7 +72,7 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 	return client
 }
 
-// arguments is the command line for all that the tests of apiserver set.
+// arguments converts the fields of config that apiserver's tests set into command-line flags.
 func arguments(config *embed.Config) []string {
 	arguments := []string{
 		"--name=" + config.Name,
@@ -83,7 +85,7 @@ func arguments(config *embed.Config) []string {
 	}
 	for _, flag := range []struct {
 		name, value string
-		given       bool
+		isSet       bool
 	}{
 		{"unsafe-no-fsync", "true", config.UnsafeNoFsync},
 		{"quota-backend-bytes", strconv.FormatInt(config.QuotaBackendBytes, 10), config.QuotaBackendBytes != 0},
@@ -95,19 +97,19 @@ func arguments(config *embed.Config) []string {
 		{"key-file", config.ClientTLSInfo.KeyFile, config.ClientTLSInfo.KeyFile != ""},
 		{"trusted-ca-file", config.ClientTLSInfo.TrustedCAFile, config.ClientTLSInfo.TrustedCAFile != ""},
 	} {
-		if flag.given {
+		if flag.isSet {
 			arguments = append(arguments, "--"+flag.name+"="+flag.value)
 		}
 	}
 	return arguments
 }
 
-// start returns when the server has said that it is ready.
+// start runs the server and waits until it logs that it is ready.
 func start(t testing.TB, arguments []string) {
 	t.Helper()
 	program := os.Getenv("ETCD_UNDER_TEST")
 	if program == "" {
-		t.Fatal("ETCD_UNDER_TEST names no server")
+		t.Fatal("set ETCD_UNDER_TEST to the path of the server program")
 	}
 	log := filepath.Join(t.TempDir(), "log")
 	file, err := os.Create(log)
@@ -120,38 +122,38 @@ func start(t testing.TB, arguments []string) {
 		t.Fatal(err)
 	}
 	file.Close()
-	ended := make(chan struct{})
+	exited := make(chan struct{})
 	go func() {
 		command.Wait()
-		close(ended)
+		close(exited)
 	}()
 	t.Cleanup(func() {
 		select {
-		case <-ended:
-			t.Errorf("the server ended by itself: %v\n%s", command.ProcessState, tail(log))
+		case <-exited:
+			t.Errorf("the server exited unexpectedly: %v\n%s", command.ProcessState, tail(log))
 		default:
 			command.Process.Kill()
-			<-ended
+			<-exited
 		}
 	})
-	for deadline := time.Now().Add(startMax); ; time.Sleep(5 * time.Millisecond) {
-		said, _ := os.ReadFile(log)
-		if bytes.Contains(said, []byte(readyLine)) {
+	for deadline := time.Now().Add(startTimeout); ; time.Sleep(5 * time.Millisecond) {
+		output, _ := os.ReadFile(log)
+		if bytes.Contains(output, []byte(readyLine)) {
 			return
 		}
 		select {
-		case <-ended:
+		case <-exited:
 			t.Fatal("the server did not start")
 		default:
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("the server was not ready after %v:\n%s", startMax, tail(log))
+			t.Fatalf("the server was not ready after %v:\n%s", startTimeout, tail(log))
 		}
 	}
 }
 
-// freeURL has a port that nobody listens on now. Another process may take it before the server does; ports of the
-// kernel's choice come in turn, so that is rare.
+// freeURL returns a URL with a port that is currently free. Another process could take the port before the
+// server binds it, but that is rare, because the kernel cycles through its ephemeral ports.
 func freeURL(t testing.TB) url.URL {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -170,7 +172,7 @@ func join(urls []url.URL) string {
 	return strings.Join(list, ",")
 }
 
-// tail is the end of a log, for a person to read.
+// tail returns the last 4 KiB of a log file, for failure messages.
 func tail(log string) []byte {
 	const bytesMax = 4096
 	text, _ := os.ReadFile(log)

@@ -1,6 +1,7 @@
-//! Drives one server with tonic and stubs made of `net/proto`. Prints "ok" at the end, or panics with what is wrong.
-//! Usage: `kontiki-client-check HOST:PORT`; the store must be new, and someone must restart the server when told
-//! (`tests/clients/run.sh`).
+//! Tests one server with tonic and stubs generated from `net/proto`. Usage: `kontiki-client-check HOST:PORT`
+//!
+//! The server must be empty. The program prints "ok" on success and panics if a check fails. Run it through
+//! `tests/clients/run.sh`, which restarts the server when the program requests that.
 
 mod pb;
 mod watch;
@@ -25,11 +26,11 @@ use crate::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::watch::{Watcher, end_of};
+use crate::watch::{Watcher, prefix_end};
 
-const CALL_MAX: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const WRITES: usize = 100;
-/// The shortest that etcd grants with its default timeouts, in seconds.
+/// The minimum lease TTL in seconds that etcd grants with its default election timeout.
 const TTL: i64 = 2;
 
 struct Client {
@@ -45,17 +46,17 @@ impl Client {
         Ok(Client { kv, lease, watch: WatchClient::new(channel) })
     }
 
-    /// The revision of the put.
+    /// Writes a key and returns the new revision.
     async fn put(&mut self, key: &str, value: &str, lease: i64) -> Result<i64, Status> {
         let request = PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() };
-        let response = self.kv.put(within_call_max(request)).await?.into_inner();
-        Ok(response.header.expect("a header").revision)
+        let response = self.kv.put(with_timeout(request)).await?.into_inner();
+        Ok(response.header.expect("the response should have a header").revision)
     }
 
-    /// The pairs found, each as text.
+    /// Returns the key-value pairs in a range, formatted as text.
     async fn range(&mut self, key: &str, range_end: Vec<u8>, revision: i64) -> Result<Vec<String>, Status> {
         let request = RangeRequest { key: key.into(), range_end, revision, ..Default::default() };
-        let response = self.kv.range(within_call_max(request)).await?.into_inner();
+        let response = self.kv.range(with_timeout(request)).await?.into_inner();
         Ok(response.kvs.iter().map(watch::text).collect())
     }
 
@@ -65,33 +66,33 @@ impl Client {
 
     async fn grant(&mut self, ttl: i64) -> Result<i64, Status> {
         let request = LeaseGrantRequest { ttl, ..Default::default() };
-        Ok(self.lease.lease_grant(within_call_max(request)).await?.into_inner().id)
+        Ok(self.lease.lease_grant(with_timeout(request)).await?.into_inner().id)
     }
 
     async fn time_to_live(&mut self, id: i64) -> Result<LeaseTimeToLiveResponse, Status> {
         let request = LeaseTimeToLiveRequest { id, keys: true };
-        let mut response = self.lease.lease_time_to_live(within_call_max(request)).await?.into_inner();
-        // Their order is open.
+        let mut response = self.lease.lease_time_to_live(with_timeout(request)).await?.into_inner();
+        // The order of the keys is unspecified.
         response.keys.sort();
         Ok(response)
     }
 
-    /// Has the server killed and started again, and waits until it serves.
+    /// Requests a server restart from `run.sh` and waits until the server responds again.
     async fn restart_server(&mut self) -> Result<(), Box<dyn Error>> {
         println!("restart");
         io::stdin().read_line(&mut String::new())?;
-        let began = Instant::now();
+        let start = Instant::now();
         while let Err(status) = self.get("any").await {
-            assert!(began.elapsed() < CALL_MAX, "after the restart: {status}");
+            assert!(start.elapsed() < CALL_TIMEOUT, "after the restart: {status}");
             time::sleep(Duration::from_millis(50)).await;
         }
         Ok(())
     }
 }
 
-fn within_call_max<T>(message: T) -> Request<T> {
+fn with_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(CALL_MAX);
+    request.set_timeout(CALL_TIMEOUT);
     request
 }
 
@@ -99,22 +100,25 @@ async fn put_and_get(client: &mut Client) -> Result<(), Box<dyn Error>> {
     let first = client.put("pg/a", "1", 0).await?;
     assert_eq!(client.put("pg/a", "2", 0).await?, first + 1, "revision step");
     client.put("pg/b", "\0ü", 0).await?;
-    let pairs = client.range("pg/", end_of("pg/"), 0).await?;
+    let pairs = client.range("pg/", prefix_end("pg/"), 0).await?;
     assert_eq!(pairs, [format!("pg/a=2 at {}", first + 1), format!("pg/b=\0ü at {}", first + 2)]);
     let before = client.range("pg/a", Vec::new(), first).await?;
-    assert_eq!(before, [format!("pg/a=1 at {first}")], "the revision before");
-    assert!(client.get("pg/none").await?.is_empty(), "missing");
-    let status = client.range("pg/a", Vec::new(), first + 100).await.expect_err("a revision to come");
+    assert_eq!(before, [format!("pg/a=1 at {first}")], "read at an earlier revision");
+    assert!(client.get("pg/none").await?.is_empty(), "a missing key should return no pairs");
+    let status = client
+        .range("pg/a", Vec::new(), first + 100)
+        .await
+        .expect_err("a read at a future revision should fail");
     assert_eq!(status.code(), Code::OutOfRange);
     assert_eq!(status.message(), "etcdserver: mvcc: required revision is a future revision");
     for succeeds in [true, false] {
-        let response = client.kv.txn(within_call_max(creation("pg/c"))).await?.into_inner();
+        let response = client.kv.txn(with_timeout(create_if_absent("pg/c"))).await?.into_inner();
         assert_eq!(response.succeeded, succeeds, "created");
     }
     Ok(())
 }
 
-fn creation(key: &str) -> TxnRequest {
+fn create_if_absent(key: &str) -> TxnRequest {
     let absent = Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Create.into(),
@@ -136,7 +140,7 @@ async fn watch_over_restart(client: &mut Client) -> Result<(), Box<dyn Error>> {
     let mut want = Vec::new();
     for value in ["before", "after"] {
         if value == "after" {
-            // What the watcher has not read yet is cut off.
+            // The restart discards any events that the watcher has not received yet, so the watch must resume.
             client.restart_server().await?;
         }
         for n in 0..WRITES {
@@ -145,11 +149,11 @@ async fn watch_over_restart(client: &mut Client) -> Result<(), Box<dyn Error>> {
         }
     }
     let delete = DeleteRangeRequest { key: "w/0".into(), ..Default::default() };
-    client.kv.delete_range(within_call_max(delete)).await?;
+    client.kv.delete_range(with_timeout(delete)).await?;
     want.push(format!("Delete w/0= at {}", first + want.len() as i64));
     assert_eq!(watcher.take(want.len()).await, want);
-    assert!(watcher.is_drained(), "events twice");
-    assert!(watcher.breaks() > 0, "the watch did not break");
+    assert!(watcher.is_drained(), "unexpected extra events");
+    assert!(watcher.disconnects() > 0, "the restart did not disconnect the watch");
     Ok(())
 }
 
@@ -165,11 +169,11 @@ async fn lease(client: &mut Client) -> Result<(), Box<dyn Error>> {
         client.lease.lease_keep_alive(UnboundedReceiverStream::new(stream)).await?.into_inner();
     let kept_until = Instant::now() + Duration::from_secs(2 * TTL as u64);
     while Instant::now() < kept_until {
-        assert_eq!(renewals.message().await?.expect("a renewal").ttl, TTL);
+        assert_eq!(renewals.message().await?.expect("the stream should stay open").ttl, TTL);
         time::sleep(Duration::from_millis(500)).await;
         requests.send(LeaseKeepAliveRequest { id })?;
     }
-    assert_eq!(renewals.message().await?.expect("a renewal").ttl, TTL);
+    assert_eq!(renewals.message().await?.expect("the stream should stay open").ttl, TTL);
     let renewed = Instant::now();
     assert_eq!(client.time_to_live(id).await?.keys, [b"l/a", b"l/b"], "keys of a lease that is kept alive");
     let puts = [format!("Put l/a=v at {first}"), format!("Put l/b=v at {}", first + 1)];
@@ -177,12 +181,16 @@ async fn lease(client: &mut Client) -> Result<(), Box<dyn Error>> {
     let revision = first + 2;
     let expiry = [format!("Delete l/a= at {revision}"), format!("Delete l/b= at {revision}")];
     assert_eq!(watcher.take(2).await, expiry);
-    assert!(renewed.elapsed() > Duration::from_secs(TTL as u64) / 2, "expired early");
+    assert!(renewed.elapsed() > Duration::from_secs(TTL as u64) / 2, "the lease expired early");
     assert_eq!(client.time_to_live(id).await?.ttl, -1, "TTL of an expired lease");
     requests.send(LeaseKeepAliveRequest { id })?;
-    assert_eq!(renewals.message().await?.expect("an answer").ttl, 0, "TTL of a renewal after expiry");
+    assert_eq!(
+        renewals.message().await?.expect("the stream should stay open").ttl,
+        0,
+        "TTL of a renewal after expiry"
+    );
     drop(requests);
-    assert_eq!(renewals.message().await?, None, "the end of the stream");
+    assert_eq!(renewals.message().await?, None, "the stream should end after the half-close");
     Ok(())
 }
 
@@ -192,10 +200,10 @@ async fn lease_over_restart(client: &mut Client) -> Result<(), Box<dyn Error>> {
     client.restart_server().await?;
     let after = client.time_to_live(id).await?;
     assert_eq!(after.granted_ttl, 1000);
-    assert!(after.ttl > 900 && after.ttl <= 1000, "{} seconds left", after.ttl);
+    assert!(after.ttl > 900 && after.ttl <= 1000, "unexpected remaining TTL {}", after.ttl);
     assert_eq!(after.keys, [b"lr"]);
-    client.lease.lease_revoke(within_call_max(LeaseRevokeRequest { id })).await?;
-    assert!(client.get("lr").await?.is_empty(), "after the revocation");
+    client.lease.lease_revoke(with_timeout(LeaseRevokeRequest { id })).await?;
+    assert!(client.get("lr").await?.is_empty(), "the revocation should delete the key");
     Ok(())
 }
 

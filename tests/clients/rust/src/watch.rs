@@ -1,4 +1,4 @@
-//! A watch that goes on where it was when its stream breaks, as every client of etcd must.
+//! A watch that resumes after the last received event when its stream disconnects, as an etcd client must.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,56 +10,56 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::CALL_MAX;
+use crate::CALL_TIMEOUT;
 use crate::pb::etcdserverpb::watch_client::WatchClient;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use crate::pb::mvccpb::KeyValue;
 
-/// The reading end; a task follows the stream.
+/// The receiving end of a watch. A background task reads the stream and reconnects when necessary.
 pub struct Watcher {
     events: mpsc::UnboundedReceiver<String>,
-    breaks: Arc<AtomicUsize>,
+    disconnects: Arc<AtomicUsize>,
 }
 
 impl Watcher {
-    /// Watches what begins with `prefix`, from `revision` on. Returns when the watch is there.
+    /// Watches the keys that start with `prefix`, from `revision` on. Returns once the watch has been created.
     pub async fn open(client: WatchClient<Channel>, prefix: &'static str, revision: i64) -> Watcher {
         let (sender, events) = mpsc::unbounded_channel();
         let (created, is_created) = oneshot::channel();
-        let breaks = Arc::new(AtomicUsize::new(0));
-        let follower =
-            Follower { client, prefix, next_revision: revision, created: Some(created), events: sender };
-        tokio::spawn(follower.run(breaks.clone()));
-        let created = time::timeout(CALL_MAX, is_created).await;
-        assert!(matches!(created, Ok(Ok(()))), "no watch: {created:?}");
-        Watcher { events, breaks }
+        let disconnects = Arc::new(AtomicUsize::new(0));
+        let task =
+            WatchTask { client, prefix, next_revision: revision, created: Some(created), events: sender };
+        tokio::spawn(task.run(disconnects.clone()));
+        let created = time::timeout(CALL_TIMEOUT, is_created).await;
+        assert!(matches!(created, Ok(Ok(()))), "the watch was not created: {created:?}");
+        Watcher { events, disconnects }
     }
 
-    /// The next `count` events, each as text.
+    /// Returns the next `count` events as text. Panics if one does not arrive in time.
     pub async fn take(&mut self, count: usize) -> Vec<String> {
         let mut taken = Vec::new();
         while taken.len() < count {
-            match time::timeout(2 * CALL_MAX, self.events.recv()).await {
+            match time::timeout(2 * CALL_TIMEOUT, self.events.recv()).await {
                 Ok(Some(event)) => taken.push(event),
-                _ => panic!("{count} events wanted, there are {taken:?}"),
+                _ => panic!("timed out waiting for {count} events; got {taken:?}"),
             }
         }
         taken
     }
 
-    /// Whether all events have been taken.
+    /// Returns whether all received events have been taken.
     pub fn is_drained(&self) -> bool {
         self.events.is_empty()
     }
 
-    /// How often the stream broke.
-    pub fn breaks(&self) -> usize {
-        self.breaks.load(Ordering::Relaxed)
+    /// Returns the number of times that the stream has disconnected.
+    pub fn disconnects(&self) -> usize {
+        self.disconnects.load(Ordering::Relaxed)
     }
 }
 
-struct Follower {
+struct WatchTask {
     client: WatchClient<Channel>,
     prefix: &'static str,
     next_revision: i64,
@@ -67,29 +67,29 @@ struct Follower {
     events: mpsc::UnboundedSender<String>,
 }
 
-impl Follower {
-    /// Goes on until nobody reads, or the stream ends in another way than with its connection.
-    async fn run(mut self, breaks: Arc<AtomicUsize>) {
+impl WatchTask {
+    /// Runs until the [`Watcher`] is dropped. Panics if the stream fails for a reason other than a disconnect.
+    async fn run(mut self, disconnects: Arc<AtomicUsize>) {
         while !self.events.is_closed() {
-            let Err(status) = self.follow().await else { continue };
-            // tonic has no code of its own for a connection that breaks under a stream.
-            let broken = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Internal);
-            assert!(broken, "the watch ended: {status}");
-            breaks.fetch_add(1, Ordering::Relaxed);
+            let Err(status) = self.read_stream().await else { continue };
+            // tonic has no dedicated status code for a connection that is lost during a stream.
+            let is_disconnect = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Internal);
+            assert!(is_disconnect, "the watch failed: {status}");
+            disconnects.fetch_add(1, Ordering::Relaxed);
             time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    async fn follow(&mut self) -> Result<(), Status> {
+    async fn read_stream(&mut self) -> Result<(), Status> {
         let (requests, stream) = mpsc::unbounded_channel();
         let create = WatchCreateRequest {
             key: self.prefix.into(),
-            range_end: end_of(self.prefix),
+            range_end: prefix_end(self.prefix),
             start_revision: self.next_revision,
             ..Default::default()
         };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        requests.send(request).expect("the receiver is here");
+        requests.send(request).expect("the receiver is still in scope");
         let mut responses = self.client.watch(UnboundedReceiverStream::new(stream)).await?.into_inner();
         while let Some(response) = responses.message().await? {
             if let Some(created) = self.created.take_if(|_| response.created) {
@@ -107,14 +107,14 @@ impl Follower {
     }
 }
 
-/// The end of the range of what begins with `prefix`, which does not end with 0xff.
-pub fn end_of(prefix: &str) -> Vec<u8> {
+/// Returns the range end that selects all keys with `prefix`, which must not be empty or end with 0xff.
+pub fn prefix_end(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
-    *end.last_mut().expect("a prefix") += 1;
+    *end.last_mut().expect("the prefix should not be empty") += 1;
     end
 }
 
-/// A pair in words.
+/// Formats a key-value pair as `KEY=VALUE at MOD_REVISION`.
 pub fn text(pair: &KeyValue) -> String {
     let part = String::from_utf8_lossy;
     format!("{}={} at {}", part(&pair.key), part(&pair.value), pair.mod_revision)

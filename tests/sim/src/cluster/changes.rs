@@ -1,9 +1,12 @@
-//! Changes of members while the trouble goes on: learners are added and promoted, voters added, followers and leaders
-//! removed, several in a row, through whichever member is asked; and a member loses its disk, or finds it damaged, is
-//! removed, and another takes its place.
+//! Random membership changes during the fault phases of a cluster run.
 //!
-//! What clients ask for blindly may cost a cluster its quorum for ever, whatever the product does. So nothing is removed
-//! while a lost member is not, and a disk is lost only in peace, when no removal can be under way.
+//! Learners are added and promoted, voters are added, peer URLs are updated, and followers and leaders are
+//! removed. Requests go to any member, sometimes two in a row. A member may also lose its disk or find it
+//! corrupt, after which it is removed and can be replaced.
+//!
+//! Arbitrary changes can destroy the quorum permanently even if the server is correct. To prevent that, no
+//! other member is removed while a lost member is still in the cluster, and a disk is lost only between fault
+//! phases, when no removal can be in flight.
 
 use std::time::Duration;
 
@@ -14,23 +17,25 @@ use engine::types::Member;
 use crate::world::members::member_of;
 use crate::world::{Stop, World};
 
-/// Machines there may be in a run.
+/// The maximum number of nodes in a run, including removed ones.
 const NODES_MAX: usize = 12;
 
-/// Voters there may be.
+/// No voter is added directly to a cluster that already has this many.
 const VOTERS_MAX: usize = 6;
 
-/// Longer than any message of before is on its way.
+/// A wait that is long enough for all messages from the previous fault phase to arrive.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// Whether members come and go in the run of this seed.
+/// Decides from `seed` whether the run has membership changes, and whether they use etcd's strict
+/// reconfiguration check.
 pub fn settle_whether(world: &mut World, seed: u64) {
     let mut pcg = Pcg::new(seed ^ 0xc0de);
     world.coming.on = pcg.one_in(3);
     world.coming.strict = pcg.one_in(3);
 }
 
-/// In peace: perhaps a disk is lost, for ever, or its files rot.
+/// May destroy or corrupt the disk of one member. This runs before a fault phase, while the cluster is
+/// healthy.
 pub fn before_trouble(world: &mut World) -> Result<(), Stop> {
     if !world.coming.on {
         return Ok(());
@@ -42,7 +47,7 @@ pub fn before_trouble(world: &mut World) -> Result<(), Stop> {
         let voters: Vec<u64> = roster.voters().map(|voter| voter.id).collect();
         let others: Vec<usize> = world.belonging();
         let one = others[world.pcg.below(others.len() as u64) as usize];
-        // The others must be able to go on.
+        // The remaining voters must still form a majority.
         if voters.len() >= 3 {
             world.lose_disk(one);
         }
@@ -50,17 +55,17 @@ pub fn before_trouble(world: &mut World) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Whether no member is lost, or about to be.
+/// Returns whether no member has lost its disk or has corrupt files.
 fn is_whole(world: &World) -> bool {
     world.coming.lost.is_none() && !world.has_rotten()
 }
 
-/// Now and then somebody asks for a change.
+/// Occasionally requests one or two membership changes. This runs before each event of a fault phase.
 pub fn in_trouble(world: &mut World) -> Result<(), Stop> {
     if !world.coming.on || !world.pcg.one_in(400) {
         return Ok(());
     }
-    // A member that knows of the cluster, whether it is right or not.
+    // Use any node that considers itself a member, even if its view of the cluster is outdated.
     let running: Vec<usize> = world.members_running();
     let Some(&at) = running.get(world.pcg.below(running.len().max(1) as u64) as usize) else { return Ok(()) };
     for _ in 0..1 + world.pcg.below(2) {
@@ -74,6 +79,7 @@ pub fn in_trouble(world: &mut World) -> Result<(), Stop> {
     Ok(())
 }
 
+/// Returns a random change based on the membership that the selected node knows.
 fn any_change(world: &mut World) -> Option<MemberChange> {
     let members: Vec<Member> = world.replica().roster().members().cloned().collect();
     let voters = members.iter().filter(|member| !member.is_learner).count();
@@ -85,7 +91,7 @@ fn any_change(world: &mut World) -> Option<MemberChange> {
     }
     let leader = world.replica().raft().leader();
     match world.pcg.below(if world.settings().rough { 11 } else { 10 }) {
-        // Ids do not come back.
+        // Try to add a removed member again. This must fail, because member IDs are never reused.
         10 => {
             let roster = world.replica().roster();
             let mut nodes = (0..world.nodes()).map(|node| member_of(node, false));
@@ -111,19 +117,20 @@ fn any_change(world: &mut World) -> Option<MemberChange> {
     }
 }
 
-/// A machine that is not used yet; it may run before it is a member.
+/// Creates a node and returns the change that adds it. Half of the new nodes start before they are added.
 fn new_member(world: &mut World, is_learner: bool) -> Option<MemberChange> {
     let at = world.standing_at();
     let node = world.add_node();
     if world.pcg.one_in(2) {
         world.stand_at(node);
-        world.open().expect("an empty disk");
+        world.open().expect("a node with an empty disk starts");
         world.stand_at(at);
     }
     Some(MemberChange::Add(member_of(node, is_learner)))
 }
 
-/// All agree: who was removed may be taken away now, and a lost one may be forgotten once it is removed.
+/// Cleans up after the cluster has converged. Each removed node may be decommissioned, and a lost member that
+/// has been removed no longer blocks other removals.
 pub fn after_peace(world: &mut World) {
     if !world.coming.on {
         return;

@@ -1,6 +1,10 @@
-//! A run of three or five members, from one number: a network of some weather, members that die, are cut off and stand
-//! still, and after each stretch of that a time of peace, in which all must come to agree on what one correct server
-//! could have done.
+//! The cluster scenario: three or five members under network, process and disk faults.
+//!
+//! A run alternates between two phases. In a *fault phase*, the network is unreliable and members are killed,
+//! paused and partitioned while clients send requests. In the following *recovery phase*, all faults are
+//! repaired. The members must then converge, and each member's store is verified against the clients' calls.
+//!
+//! In some runs the `changes` module also adds and removes members. One seed determines the whole run.
 
 use std::time::Duration;
 
@@ -15,17 +19,17 @@ use crate::seeds::Passed;
 use crate::settings::Settings;
 use crate::world::{Stop, World};
 
-// Members that come and go.
 mod changes;
 
-/// Stretches of trouble in one run, at most.
+/// The maximum number of fault phases in one run.
 const STRETCHES_MAX: u64 = 4;
 
-/// Calls in one stretch, at most.
+/// The maximum number of client calls in one fault phase.
 const CALLS_MAX: u64 = 150;
 
-/// A run of this seed, not begun. In a rough one members' disks stall, fill, fail and rot as well, and clients that hear
-/// nothing ask elsewhere.
+/// Creates the cluster for `seed` without starting its members.
+///
+/// With `disk_faults`, disks also fill up, fail and suffer bit rot, and clients may give up on slow calls.
 pub fn world(seed: u64, rough: bool) -> World {
     let mut pcg = Pcg::new(seed ^ 0xc105);
     let settings = Settings::of_group(&mut pcg, rough);
@@ -35,7 +39,8 @@ pub fn world(seed: u64, rough: bool) -> World {
     world
 }
 
-/// Three members whom nothing befalls but what a test does to them, not begun.
+/// Creates three members with exact clocks, without starting them. Scripted tests use this cluster and inject
+/// their own faults.
 pub fn calm(seed: u64) -> World {
     group(Settings::new(&mut Pcg::new(seed)), seed, 3, Clock::default)
 }
@@ -49,12 +54,20 @@ fn group(settings: Settings, seed: u64, members: u64, mut clock: impl FnMut() ->
     world
 }
 
-/// Runs a seed to its end. Errors: what went wrong, in a sentence.
+/// Runs the cluster scenario for `seed`.
+///
+/// # Errors
+///
+/// Returns the failure message if a check fails, a replica reports an unexpected error, or the code panics.
 pub fn run(seed: u64) -> Result<Passed, String> {
     run_of(world(seed, false))
 }
 
-/// The same of a rough one.
+/// Runs the cluster scenario for `seed` with disk faults enabled.
+///
+/// # Errors
+///
+/// Returns the failure message if a check fails, a replica reports an unexpected error, or the code panics.
 pub fn run_rough(seed: u64) -> Result<Passed, String> {
     run_of(world(seed, true))
 }
@@ -64,7 +77,11 @@ fn run_of(mut world: World) -> Result<Passed, String> {
     Ok(Passed::of(&world))
 }
 
-/// The run of [`run`], in a world that the caller keeps.
+/// Runs the cluster scenario in `world`, so that the caller can examine the trace afterwards.
+///
+/// # Errors
+///
+/// Returns the first violation or unexpected replica error.
 pub fn run_in(world: &mut World) -> Result<(), Stop> {
     world.make_peace()?;
     for _ in 0..1 + world.pcg.below(STRETCHES_MAX) {
@@ -84,7 +101,7 @@ pub fn run_in(world: &mut World) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Events, and now and then a blow.
+/// Runs a random number of events and injects a fault from time to time.
 fn trouble(world: &mut World, calls: u64) -> Result<(), Stop> {
     let blows_every = 50 + world.pcg.below(2_000);
     for _ in 0..world.pcg.below(120 * calls) {
@@ -97,7 +114,7 @@ fn trouble(world: &mut World, calls: u64) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Something befalls a member, or ends.
+/// Injects a random fault on a random node, or repairs one by restarting the node or healing the network.
 fn blow(world: &mut World) -> Result<(), Stop> {
     let members = world.nodes() as u64;
     let one = world.pcg.below(members) as usize;
@@ -123,7 +140,7 @@ fn blow(world: &mut World) -> Result<(), Stop> {
             let millis = 1 + world.pcg.below(6_000);
             world.stall_disk(Duration::from_millis(millis));
         }
-        // The first member's alarm is the clients' business.
+        // The disk of node 0 never fills up, because clients use its member ID for their own alarms.
         9 if one > 0 => {
             let room = world.pcg.below(200 << 10);
             world.fill_disk(room);
@@ -132,14 +149,15 @@ fn blow(world: &mut World) -> Result<(), Stop> {
             let one_in = 1 + world.pcg.below(200);
             world.break_disk(one_in);
         }
-        // With two damaged logs, or one and a member less, a group rightly stops.
+        // A cluster correctly becomes unavailable if two WALs are corrupt, or if one is corrupt and a member
+        // is removed. Both cases are avoided here.
         11 if !world.is_running() && !world.coming.on && !world.has_rotten() => world.rot_log(),
         _ => world.network.mend(),
     }
     Ok(())
 }
 
-/// Nobody hears the member, or it hears nobody, or both.
+/// Cuts the incoming links of `node`, its outgoing links, or both.
 fn isolate(world: &mut World, one: usize) {
     let how = world.pcg.below(3);
     for other in 0..world.nodes() {
@@ -152,7 +170,7 @@ fn isolate(world: &mut World, one: usize) {
     }
 }
 
-/// Two parts that do not hear each other.
+/// Splits the nodes into two random sides that cannot communicate.
 fn split(world: &mut World) {
     let side: Vec<bool> = (0..world.nodes()).map(|_| world.pcg.one_in(2)).collect();
     for from in 0..side.len() {

@@ -1,4 +1,7 @@
-//! Bits of files that nobody is writing change: found or harmless, and healed where a second copy is kept.
+//! Flips single bits in the files of a stopped member.
+//!
+//! Each flip must be harmless, or be detected when the member starts or reads the data. A flip in one of the
+//! index's two meta pages must be survived by using the other one.
 
 use engine::disk::mem::MemDisk;
 use engine::disk::{Disk, FileName};
@@ -11,26 +14,26 @@ use super::{is_loss, rest};
 use crate::outcome::{Outcome, Row};
 use crate::world::World;
 
-/// A file, or a part of one, that rot may hit.
+/// A kind of file, or a part of a file, in which bits are flipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Zone {
-    /// Segments of the log.
+    /// The WAL segments.
     Log,
-    /// Chunks of the history.
+    /// The history files.
     History,
-    /// Pages of the index.
+    /// The pages of the index, excluding the meta pages.
     Index,
-    /// The index's two meta pages.
+    /// The two meta pages at the start of the index file.
     Meta,
 }
 
 impl Zone {
-    /// Each of them.
+    /// All regions.
     pub const ALL: [Zone; 4] = [Zone::Log, Zone::History, Zone::Index, Zone::Meta];
 
     fn name(self) -> &'static str {
         match self {
-            Zone::Log => "bit flip in the log",
+            Zone::Log => "bit flip in the WAL",
             Zone::History => "bit flip in the history",
             Zone::Index => "bit flip in the index",
             Zone::Meta => "bit flip in a meta page",
@@ -47,7 +50,7 @@ impl Zone {
     }
 }
 
-/// Row 3: rot in files that nobody is writing.
+/// Runs `flips` cases in each region, spread over about ten seeds. Returns one summary per region.
 pub fn bit_flips(flips: u64) -> Vec<Row> {
     Zone::ALL.iter().map(|zone| bit_flips_in(*zone, flips)).collect()
 }
@@ -64,7 +67,8 @@ fn bit_flips_in(zone: Zone, flips: u64) -> Row {
     sum
 }
 
-/// Bits of what one run left, each on a copy of its own.
+/// Populates a disk from `seed` and runs up to `flips` cases, each of which flips one bit in a new copy of
+/// the disk.
 pub fn bit_flips_of(zone: Zone, seed: u64, flips: u64) -> Row {
     let mut row = Row::new(zone.name());
     let mut world = World::new(seed);
@@ -83,7 +87,7 @@ pub fn bit_flips_of(zone: Zone, seed: u64, flips: u64) -> Row {
         let outcome = match Outcome::of(|| world.open().and_then(|()| world.inspect())) {
             Outcome::Wrong(what) if unprotected && is_loss(&what) => Outcome::Blind,
             Outcome::Detected(what) if has_other => {
-                Outcome::Wrong(format!("the other meta is sound: {what}"))
+                Outcome::Wrong(format!("recovery failed although the other meta page is intact: {what}"))
             }
             outcome => outcome,
         };
@@ -92,9 +96,21 @@ pub fn bit_flips_of(zone: Zone, seed: u64, flips: u64) -> Row {
     row
 }
 
-/// One of the bits in use; the first ones of each kind of header are gone through one by one.
+/// Picks a random bit in a non-zero 4 KiB block of `region` on the selected node's disk.
+///
+/// If `index` is even, the bit is within the first 160 bytes of the block, where the headers are. Returns the
+/// file, the byte offset and the bit number, or `None` if no such block was found.
+///
+/// # Panics
+///
+/// Panics if the simulated disk cannot list its files.
 pub fn pick_bit(world: &mut World, zone: Zone, nth: u64) -> Option<(FileName, u64, u8)> {
-    let files = world.disk_mut().list().expect("a list").into_iter().filter(|(file, _)| zone.holds(*file));
+    let files = world
+        .disk_mut()
+        .list()
+        .expect("the simulated disk can list its files")
+        .into_iter()
+        .filter(|(file, _)| zone.holds(*file));
     let files: Vec<(FileName, u64)> = files.collect();
     for _ in 0..1000 {
         let (file, len) = *files.get(world.pcg.below(files.len().max(1) as u64) as usize)?;
@@ -107,10 +123,10 @@ pub fn pick_bit(world: &mut World, zone: Zone, nth: u64) -> Option<(FileName, u6
             continue;
         }
         let block = from + world.pcg.below(len.div_ceil(4096)) * 4096;
-        // Headers and the bytes after them more often than the rest of a block.
+        // Hit the header and the bytes after it more often than the rest of the block.
         let within = if nth.is_multiple_of(2) { world.pcg.below(160) } else { world.pcg.below(4096) };
         let offset = block + within;
-        let content = world.disk().content(file).expect("it was listed");
+        let content = world.disk().content(file).expect("a listed file exists");
         let block = &content[block as usize..content.len().min(block as usize + 4096)];
         let is_used = offset < content.len() as u64 && block.iter().any(|byte| *byte != 0);
         if is_used {
@@ -120,7 +136,7 @@ pub fn pick_bit(world: &mut World, zone: Zone, nth: u64) -> Option<(FileName, u6
     None
 }
 
-/// Whether either meta page could be lost: then the other one, and the log behind it, must do.
+/// Returns whether both meta pages are valid. If so, recovery must succeed with either of them and the WAL.
 fn has_two_metas(disk: &MemDisk) -> bool {
     let content = disk.content(FileName::Index).unwrap_or_default();
     let pages = content.as_chunks::<PAGE_SIZE>().0;
@@ -128,11 +144,16 @@ fn has_two_metas(disk: &MemDisk) -> bool {
     metas.flatten().count() == 2
 }
 
-/// Whether the byte belongs to a block of the log that no later block protects: rot there looks like a torn write.
+/// Returns whether a byte lies in a WAL block that no later block records as durable. Recovery cannot
+/// distinguish corruption in such a block from a torn write.
+///
+/// # Panics
+///
+/// Panics if `file` is a WAL segment that does not exist.
 pub fn is_in_window(disk: &mut MemDisk, file: FileName, offset: u64) -> bool {
     let FileName::Log(_) = file else { return false };
     let proven = inspect::check(disk, 0).map_or(0, |report| report.proven);
-    let content = disk.content(file).expect("it was listed");
+    let content = disk.content(file).expect("the WAL segment exists");
     let mut at = 0;
     while at < content.len() {
         let Ok((header, _)) = Header::decode(&content[at..]) else {

@@ -1,7 +1,8 @@
-//! The process is killed or the power cut, at every event of the disk.
+//! Kills the process or cuts the power at disk events, and checks that recovery loses nothing.
 //!
-//! A point is not reached by running its trace again: the disk is copied at every event of one run, and a world of its
-//! own goes on from each copy.
+//! A disk event is the submission or completion of an operation. Instead of repeating the workload for each
+//! crash point, the campaign copies the disk at every event of one run, and continues from the copy in a
+//! forked [`World`].
 
 use engine::disk::mem::{Fault, MemDisk};
 
@@ -9,12 +10,15 @@ use super::CALLS;
 use crate::outcome::{Outcome, Row};
 use crate::world::{Stop, World};
 
-/// Of each trace one disk event in this many is a point, another one for each seed, so that there are many traces.
+/// One in this many disk events is used as a crash point, with an offset that depends on the seed. Sampling
+/// spreads the crash points over more workloads.
 const THINNING: u64 = 4;
 
-/// Rows 1 and 2: the process is killed, and the power cut three times, at `points` disk events; at some of them again
-/// after the member has served a while, and again while it recovers.
-pub fn points(points: u64) -> Vec<Row> {
+/// Tests `points` crash points and returns one summary for each of four scenarios.
+///
+/// Each point is tested with one kill and three different power cuts. Every fifth point is also tested with a
+/// kill followed by more requests and a power cut, and with repeated power cuts during recovery.
+pub fn crash_points(points: u64) -> Vec<Row> {
     let mut sums = rows();
     for seed in 0.. {
         let left = points - sums[0].cases.min(points);
@@ -29,11 +33,11 @@ pub fn points(points: u64) -> Vec<Row> {
 }
 
 fn rows() -> Vec<Row> {
-    let names = ["kill", "power cut", "kill, serve, power cut", "power cut, again while recovering"];
+    let names = ["kill", "power cut", "kill, serve, power cut", "power cut, again during recovery"];
     names.map(Row::new).into()
 }
 
-/// The points of one trace, `points` at most.
+/// Tests up to `points` crash points in the workload of `seed`. Returns one summary per scenario.
 pub fn points_of(seed: u64, points: u64) -> Vec<Row> {
     let mut rows = rows();
     let outcome = Outcome::of_sound(|| {
@@ -47,7 +51,7 @@ pub fn points_of(seed: u64, points: u64) -> Vec<Row> {
             for disk in world.take_probes() {
                 event += 1;
                 if event.is_multiple_of(THINNING) {
-                    point(&world, &disk, seed, event, &mut rows);
+                    test_point(&world, &disk, seed, event, &mut rows);
                 }
             }
         }
@@ -59,7 +63,8 @@ pub fn points_of(seed: u64, points: u64) -> Vec<Row> {
     rows
 }
 
-fn point(world: &World, disk: &MemDisk, seed: u64, point: u64, rows: &mut [Row]) {
+/// Runs the scenarios for one crash point, starting each from a copy of `disk`.
+fn test_point(world: &World, disk: &MemDisk, seed: u64, point: u64, rows: &mut [Row]) {
     let case = |variant: u64| format!("seed {seed} event {point}.{variant}");
     let fork = |variant: u64| world.fork(disk.clone(), point << 8 | variant);
     let killed = Outcome::of_sound(|| {
@@ -96,6 +101,7 @@ fn point(world: &World, disk: &MemDisk, seed: u64, point: u64, rows: &mut [Row])
     }
 }
 
+/// Cuts the power, and then cuts it again during each of up to 24 recoveries, one operation later each time.
 fn cut_while_recovering(mut world: World) -> Result<(), Stop> {
     world.cut_power();
     for nth in 0..world.pcg.below(25) {

@@ -1,4 +1,4 @@
-//! The drive says that it did what it was asked, and did not.
+//! Makes the disk lose or misdirect an operation while reporting success.
 
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;
@@ -11,15 +11,17 @@ use super::{is_loss, rest};
 use crate::outcome::{Outcome, Row};
 use crate::world::{Stop, World};
 
-/// Row 4: the drive says that it wrote, and did not, or elsewhere; or it reads elsewhere.
+/// Runs `cases` seeds with each of three faults: a lost write, a misdirected write or read, and a misdirected
+/// WAL block.
 ///
-/// A process that goes on never notices; what counts is what the next one finds. A block that was lost at the very end
-/// of the log is like one that was never written.
-pub fn lies(cases: u64) -> Vec<Row> {
-    let names = ["lost write", "misdirected write or read", "misdirected block of the log"];
+/// The running process does not notice a bad write, so the check is on the next process. It must either
+/// detect the fault or be unaffected by it. Faults that it cannot detect, such as a lost block at the very
+/// end of the WAL, are counted separately.
+pub fn lost_and_misdirected(cases: u64) -> Vec<Row> {
+    let names = ["lost write", "misdirected write or read", "misdirected WAL block"];
     let mut rows = names.map(Row::new);
     for seed in 0..cases {
-        // The end of a run is what its successor sees.
+        // Inject near the end of the run, because the next process reads what was written last.
         let (end, blocks) = match operations_of(seed) {
             Ok(operations) => operations,
             Err(stop) => {
@@ -31,7 +33,8 @@ pub fn lies(cases: u64) -> Vec<Row> {
         let at = end - pcg.below(100).min(end - 1);
         let elsewhere = |pcg: &mut Pcg| Fault::Misdirect(pcg.below(30) * 4096);
         let lies = [(at, Fault::LoseWrite), (at, elsewhere(&mut pcg))];
-        // Blocks are some of the last operations only, and the last ones are those that nobody vouches for.
+        // Only some of the last operations write WAL blocks, so the last blocks are targeted separately. They
+        // matter most because no later block records them as durable.
         let block = pcg.below(BLOCKS.min(blocks.len() as u64)) as usize;
         let astray = (blocks[blocks.len() - 1 - block], elsewhere(&mut pcg));
         for ((at, fault), row) in lies.into_iter().chain([astray]).zip(&mut rows) {
@@ -42,17 +45,18 @@ pub fn lies(cases: u64) -> Vec<Row> {
     rows.into()
 }
 
-/// So many blocks at the end of a log may go astray.
+/// A misdirected WAL block is chosen from this many blocks at the end of the WAL.
 const BLOCKS: u64 = 10;
 
-/// How many operations a run has, and which of them write blocks of the log.
+/// Runs the workload of `seed` without faults. Returns its total number of disk operations, and the numbers
+/// of the operations that write WAL blocks.
 fn operations_of(seed: u64) -> Result<(u64, Vec<u64>), Stop> {
     let mut world = World::new(seed);
     rest(&mut world)?;
     Ok((world.disk().operations(), world.blocks))
 }
 
-/// What the operation was, and how the case ended.
+/// Injects `fault` into disk operation number `at`. Returns a description of that operation and the outcome.
 fn lie(seed: u64, at: u64, fault: Fault) -> (String, Outcome) {
     let mut world = World::new(seed);
     world.inject(at, fault);
@@ -71,13 +75,13 @@ fn lie(seed: u64, at: u64, fault: Fault) -> (String, Outcome) {
     }
 }
 
-/// Where nothing can tell that a write did not happen.
+/// The places where a single member cannot detect that a write was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Blind {
     Nowhere,
-    /// A block that no later block says to be durable: a torn write looks the same.
+    /// A WAL block that no later block records as durable. Its loss looks like a torn write.
     EndOfLog,
-    /// A page of the index: the slot may hold an older page of the same number, sound in itself.
+    /// An index page. Its slot may still hold an older version of the same page, with a valid checksum.
     IndexPage,
 }
 

@@ -1,39 +1,36 @@
-//! Rows of the scoreboard: one kind of fault each, at many places.
+//! Fault campaigns for a single member. Each campaign injects one kind of fault at many different points.
+//!
+//! - [`crash`] kills the process or cuts the power at disk events.
+//! - [`bit_rot`] flips bits in the files of a stopped member.
+//! - [`lost_writes`] makes the disk drop or misdirect an operation while reporting success.
+//! - [`disk_full`] limits the capacity of the disk.
+//! - [`io_error`] makes one disk operation fail.
 
-// Crashes at every event of the disk.
-pub mod crash;
-
-// Bits that change in place.
 pub mod bit_rot;
-
-// Writes that did not happen, or elsewhere.
+pub mod crash;
+pub mod disk_full;
+pub mod io_error;
 pub mod lost_writes;
-
-// No room.
-pub mod full;
-
-// Operations that fail.
-pub mod failure;
 
 use crate::outcome::Row;
 use crate::world::{Stop, World};
 
-/// Tries a kind of fault at about so many places.
+/// Runs a campaign with about the given number of injection points, and returns one summary per scenario.
 pub type Faults = fn(u64) -> Vec<Row>;
 
-/// All kinds, each with the number of places that the gate asks for.
+/// All campaigns, each with the default number of injection points, which CI uses.
 pub const ROWS: &[(u64, Faults)] = &[
-    (2_000, crash::points),
+    (2_000, crash::crash_points),
     (200, bit_rot::bit_flips),
-    (200, lost_writes::lies),
-    (300, full::full_disk),
-    (1_000, failure::failing_operations),
+    (200, lost_writes::lost_and_misdirected),
+    (300, disk_full::full_disk),
+    (1_000, io_error::failing_operations),
 ];
 
-/// Calls of a scripted trace.
+/// The number of client calls in the workload that crashes and I/O errors are injected into.
 const CALLS: u64 = 60;
 
-/// Lives until some state is on disk, and dies.
+/// Runs a workload to put data on the disk, verifies the store, and kills the process.
 fn rest(world: &mut World) -> Result<(), Stop> {
     world.open()?;
     world.let_clients(150);
@@ -46,14 +43,15 @@ fn rest(world: &mut World) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Whether a verdict says that the end is missing, and nothing worse.
+/// Returns whether a failure message reports only that the most recent writes are missing. The phrases must
+/// match the messages of the checkers.
 fn is_loss(what: &str) -> bool {
     [
-        "acknowledged and lost",
+        "acknowledged write was lost",
         "the store ends at",
-        "was stored, and now",
+        "was stored earlier",
         "compaction revision is",
-        "the alarm was lost",
+        "an alarm was lost",
         "is committed",
         "are committed",
     ]

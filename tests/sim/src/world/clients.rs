@@ -1,18 +1,19 @@
-//! Clients: whom they ask, how long they wait, and what they ask again of another member when they heard nothing.
+//! The simulated key-value clients: which member they use, how long they wait, and when they retry.
 
 use std::time::Duration;
 
 use super::{Event, Inside, Member, Node, Stop, World};
 use crate::call::{Reply, Request};
 use crate::checker::says_nothing;
-use crate::coverage::Goal;
+use crate::coverage::CoveragePoint;
 use crate::serve::Served;
 
-/// Longest rest of a client: longer than some leases.
+/// The maximum length of a client's idle period, in microseconds. It exceeds the shortest lease TTL.
 const REST_US_MAX: u64 = 2_500_000;
 
 impl World {
-    /// Lets the clients begin this many calls more.
+    /// Allows the clients to start `calls` calls in total, replacing any previous allowance. The calls run as
+    /// events are processed.
     pub fn let_clients(&mut self, calls: u64) {
         self.calls_left = calls;
         for client in 0..self.settings.clients {
@@ -21,6 +22,7 @@ impl World {
         }
     }
 
+    /// Draws the time that a client waits before its next call.
     fn think(&mut self) -> Duration {
         if self.settings.rests && self.pcg.one_in(12) {
             return Duration::from_micros(self.pcg.below(REST_US_MAX));
@@ -28,14 +30,15 @@ impl World {
         Duration::from_micros(self.pcg.below(self.settings.think_us_max))
     }
 
-    /// Whether all calls are begun and ended, those as well that nobody waits for any more.
+    /// Returns whether all allowed calls have been started and have ended, including calls whose clients
+    /// timed out and the administrator's request.
     pub fn is_quiet(&self) -> bool {
         let idle = |member: &Member| member.clients.iter().all(Option::is_none) && member.left.is_empty();
         let mut members = self.nodes.iter().filter_map(|node| node.member.as_ref());
         self.calls_left == 0 && self.administrator.is_quiet() && members.all(idle)
     }
 
-    /// What members were asked and have not answered, and how many calls were not begun.
+    /// Returns the requests in flight with their nodes, and the number of calls that have not been started.
     pub(super) fn open_calls(&self) -> (Vec<(usize, &Request)>, u64) {
         let members =
             self.nodes.iter().enumerate().filter_map(|(nth, node)| Some((nth, node.member.as_ref()?)));
@@ -46,7 +49,8 @@ impl World {
         (calls.collect(), self.calls_left)
     }
 
-    /// A client's next call, to a member that runs; false if there is none.
+    /// Starts the client's next call on a running member, and selects that node. Returns `false` if no call
+    /// was started.
     pub(super) fn begin_call(&mut self, client: usize) -> Result<bool, Stop> {
         let waits = |node: &Node| node.member.as_ref().is_some_and(|member| member.clients[client].is_some());
         if self.calls_left == 0 || self.nodes.iter().any(waits) {
@@ -69,7 +73,7 @@ impl World {
         self.calls_left -= 1;
         let request = match again {
             Some((_, request)) => {
-                self.note_goal(Goal::AskedElsewhere);
+                self.note_goal(CoveragePoint::ClientRetried);
                 request
             }
             None => self.workload.next(&mut self.pcg, self.judge.seen_revision()),
@@ -92,7 +96,7 @@ impl World {
         Ok(true)
     }
 
-    /// Which of so many members a client turns to: mostly to the same.
+    /// Chooses one of `running` members for a client. A client usually uses the same one.
     fn which(&mut self, running: usize, client: usize) -> usize {
         match running {
             0 | 1 => 0,
@@ -101,11 +105,14 @@ impl World {
         }
     }
 
+    /// Schedules the client's next call after its think time plus one millisecond.
     pub(super) fn rest(&mut self, client: usize) {
         let after = self.think() + Duration::from_millis(1);
         self.schedule(after, Event::Client(client));
     }
 
+    /// Reschedules a call that has yielded, or passes the reply of a completed call to its client and to the
+    /// checker.
     pub(super) fn on_served(&mut self, call: u64, served: Served) {
         match served {
             Served::Waiting => {}
@@ -118,7 +125,7 @@ impl World {
                     return;
                 }
                 let client = clients.iter().position(|waits| *waits == Some(call));
-                let client = client.expect("a call belongs to a client");
+                let client = client.expect("a client is waiting for the call");
                 clients[client] = None;
                 self.look_at_reply(&reply);
                 if is_silence(&reply) {
@@ -134,7 +141,7 @@ impl World {
         }
     }
 
-    /// A client has waited for long enough; the member that it asked goes on with the call.
+    /// Makes a client give up on a call that is still in flight. The member continues to process it.
     pub(super) fn lose_patience(&mut self, client: usize, call: usize) {
         let mut members = self.nodes.iter_mut().filter_map(|node| node.member.as_mut());
         let Some(member) = members.find(|member| member.clients[client] == Some(call)) else { return };
@@ -144,9 +151,10 @@ impl World {
         self.rest(client);
     }
 
-    /// A client of several members that does not know what became of its call may ask the same of another one. Each time is
-    /// a call of its own, and happens at most once. Only a lease is not asked for again: under its id it could come back
-    /// after its end.
+    /// Decides whether a client of a cluster retries a call whose outcome is unknown.
+    ///
+    /// The checker treats the retry as a separate call, and each call may take effect at most once. Lease
+    /// grants are never retried, because a second grant could recreate the lease after it has ended.
     pub(super) fn perhaps_again(&mut self, client: usize, call: usize) {
         let request = self.judge.request(call);
         if self.nodes.len() > 1 && !matches!(request, Request::Grant { .. }) && self.pcg.one_in(2) {
@@ -155,7 +163,7 @@ impl World {
     }
 }
 
-/// Whether an answer says nothing of what became of the call.
+/// Returns whether `reply` leaves the outcome of the call unknown.
 fn is_silence(reply: &Reply) -> bool {
     matches!(reply, Reply::Refused(error) if says_nothing(*error))
 }

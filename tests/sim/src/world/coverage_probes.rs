@@ -1,5 +1,7 @@
-//! Looks for what is worth having seen: see [`Goal`](crate::coverage::Goal). Everything is seen from outside, in messages and
-//! in what members say of themselves.
+//! Detects when a run reaches a [`CoveragePoint`].
+//!
+//! The probes only observe messages and the public state of each member, so the server code needs no
+//! instrumentation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,42 +15,42 @@ use raft::{LogIndex, MemberId, Payload, Raft, ReadRound, Role, Term};
 
 use super::World;
 use crate::call::{MEMBER, Reply};
-use crate::coverage::{Goal, Goals};
+use crate::coverage::{Coverage, CoveragePoint};
 use crate::sometimes;
 
-/// After this time a member asks again for a round of reads.
+/// The time after which a member repeats a read index request.
 const READ_RETRY: Duration = Duration::from_millis(500);
 
-/// One node, as it was after its last event.
+/// The state of one node after its last event.
 #[derive(Clone, Debug, Default)]
 struct Seen {
     role: Option<Role>,
     term: Term,
     commit: LogIndex,
     last: (LogIndex, Term),
-    /// The newest round it asked the leader for without an answer, and when.
+    /// The round and send time of the node's newest read index request that has no response yet.
     asked: Option<(ReadRound, Duration)>,
-    /// The power failed while it led.
+    /// Whether the node was the leader when it lost power.
     lost_leading: bool,
-    /// It lacked something that it had promised to keep.
+    /// Whether the node is recovering entries or votes that it had acknowledged and then lost.
     recovering: bool,
 }
 
-/// What was seen.
+/// The coverage counts of a run, and the observations needed to detect further coverage points.
 #[derive(Clone, Debug, Default)]
 pub struct Sights {
-    /// How often.
-    pub goals: Goals,
+    /// How often each coverage point was reached.
+    pub coverage: Coverage,
     nodes: BTreeMap<usize, Seen>,
-    /// Who stood for election.
+    /// The first candidate of each term.
     candidates: BTreeMap<Term, usize>,
-    /// Pieces of transfers that were sent: the transfer's number, and where the piece begins.
+    /// The snapshot chunks that were sent, identified by transfer number and first sequence number.
     pieces: BTreeSet<(u64, Seq)>,
-    /// Members that were opened since the first piece was sent to them.
+    /// Members that have started since the first chunk of a snapshot was last sent to them.
     reopened: BTreeSet<MemberId>,
-    /// Writes passed on that reached a leader: its term, by whom, and their number.
+    /// Forwarded proposals that reached a leader, identified by term, sender and proposal number.
     forwards: BTreeSet<(Term, MemberId, u64)>,
-    /// The first write of each message that passed some on, and the term of its leader.
+    /// The first write of each forwarding message, with the term in which it was last forwarded.
     passed_on: BTreeMap<Bytes, Term>,
 }
 
@@ -56,25 +58,29 @@ impl Sights {
     fn sent(&mut self, node: usize, now: Duration, message: &Message, is_lost: bool) {
         match message {
             Message::Raft(raft::Message { payload: Payload::Propose { data, .. }, term, .. }) => {
-                sometimes!(self.goals, ForwardLost, is_lost);
-                // Each request has a number of its own, so it is told by its bytes.
+                sometimes!(self.coverage, ForwardLost, is_lost);
+                // Each request contains a unique ID, so its bytes identify it.
                 let before = data.first().and_then(|first| self.passed_on.insert(first.clone(), *term));
-                sometimes!(self.goals, ForwardedAgain, before.is_some_and(|before| before < *term));
+                sometimes!(self.coverage, ForwardedAgain, before.is_some_and(|before| before < *term));
             }
             Message::Raft(raft::Message { payload: Payload::ReadIndex { round }, .. }) => {
                 let asked = &mut self.nodes.entry(node).or_default().asked;
-                sometimes!(self.goals, ReadAskedAgain, asked.is_some_and(|(_, at)| now >= at + READ_RETRY));
+                sometimes!(
+                    self.coverage,
+                    ReadIndexRetried,
+                    asked.is_some_and(|(_, sent_at)| now >= sent_at + READ_RETRY)
+                );
                 *asked = Some((*round, now));
             }
             Message::Transfer { number, to, body: TransferBody::Piece { bytes, .. }, .. } => {
-                let at = Piece::decode(bytes).map_or(Seq(0), |piece| piece.at());
-                let again = !self.pieces.insert((*number, at));
-                sometimes!(self.goals, TransferResumed, again);
-                let anew = at == Seq(0) && self.reopened.remove(&MemberId(*to)) && again;
-                sometimes!(self.goals, TransferBegunAnew, anew);
+                let start = Piece::decode(bytes).map_or(Seq(0), |piece| piece.at());
+                let again = !self.pieces.insert((*number, start));
+                sometimes!(self.coverage, SnapshotChunkResent, again);
+                let anew = start == Seq(0) && self.reopened.remove(&MemberId(*to)) && again;
+                sometimes!(self.coverage, SnapshotRestarted, anew);
             }
             Message::Hash { body: HashBody::Answer(Some(_)), .. } => {
-                sometimes!(self.goals, HashTold, !is_lost);
+                sometimes!(self.coverage, HashSent, !is_lost);
             }
             _ => {}
         }
@@ -85,7 +91,7 @@ impl Sights {
         match message.payload {
             Payload::Propose { number, .. } if raft.is_leader() && message.term == raft.term() => {
                 let is_news = self.forwards.insert((message.term, message.from, number));
-                sometimes!(self.goals, ForwardRepeated, !is_news);
+                sometimes!(self.coverage, ForwardRepeated, !is_news);
             }
             Payload::ReadIndexReply { round, .. } => {
                 let asked = &mut self.nodes.entry(node).or_default().asked;
@@ -97,39 +103,40 @@ impl Sights {
 
     fn opened(&mut self, node: usize, raft: &Raft) {
         let seen = self.nodes.entry(node).or_default();
-        sometimes!(self.goals, TailLost, raft.last_index() < seen.last.0);
-        sometimes!(self.goals, TermLost, raft.term() < seen.term);
-        sometimes!(self.goals, LeaderLostPower, seen.lost_leading);
+        sometimes!(self.coverage, TailLost, raft.last_index() < seen.last.0);
+        sometimes!(self.coverage, TermLost, raft.term() < seen.term);
+        sometimes!(self.coverage, LeaderLostPower, seen.lost_leading);
         *seen = Seen { term: raft.term(), recovering: raft.is_recovering(), ..Seen::default() };
         self.reopened.insert(MemberId(MEMBER + node as u64));
     }
 
-    /// After each event. Whether another node takes itself for the leader is looked up only if it matters.
+    /// Observes a node after one of its events, and returns whether it has just become the leader.
+    /// `other_leads` is called only in that case.
     fn look(&mut self, node: usize, raft: &Raft, other_leads: impl Fn() -> bool) -> bool {
         let seen = self.nodes.entry(node).or_default();
         let (role, term, commit) = (raft.role(), raft.term(), raft.commit_index());
         let is_new = (seen.role, seen.term) != (Some(role), term);
         let elected = is_new && role == Role::Leader;
-        sometimes!(self.goals, LeaderBesideLeader, elected && other_leads());
+        sometimes!(self.coverage, ConcurrentLeaders, elected && other_leads());
         sometimes!(
-            self.goals,
+            self.coverage,
             SteppedDown,
             seen.role == Some(Role::Leader) && role == Role::Follower && seen.term == term
         );
         if is_new && role == Role::Candidate {
             let first = *self.candidates.entry(term).or_insert(node);
-            sometimes!(self.goals, SplitVote, first != node);
+            sometimes!(self.coverage, SplitVote, first != node);
         }
         sometimes!(
-            self.goals,
+            self.coverage,
             CommitBeforeOwnDisk,
             commit > seen.commit && role == Role::Leader && raft.status().stable_index < commit
         );
-        sometimes!(self.goals, LogRepaired, seen.recovering && !raft.is_recovering());
+        sometimes!(self.coverage, LogRepaired, seen.recovering && !raft.is_recovering());
         seen.recovering = raft.is_recovering();
         let (index, before) = seen.last;
         sometimes!(
-            self.goals,
+            self.coverage,
             TailReplaced,
             index >= raft.first_index() && raft.term_at(index) != Some(before)
         );
@@ -141,18 +148,18 @@ impl Sights {
 }
 
 impl World {
-    /// What was come across.
-    pub fn goals(&self) -> Goals {
-        let mut goals = self.sights.goals;
+    /// Returns how often the run has reached each coverage point.
+    pub fn coverage(&self) -> Coverage {
+        let mut coverage = self.sights.coverage;
         let tally = &self.judge.tally;
-        sometimes!(goals, TransferInstalled, tally.installed > 0);
-        sometimes!(goals, UnknownTookEffect, tally.resolved > 0);
-        sometimes!(goals, ExpiredUnderNewLeader, tally.inherited > 0);
-        goals
+        sometimes!(coverage, SnapshotInstalled, tally.installed > 0);
+        sometimes!(coverage, UnknownOutcomeApplied, tally.resolved > 0);
+        sometimes!(coverage, ExpiredUnderNewLeader, tally.inherited > 0);
+        coverage
     }
 
-    pub(super) fn note_goal(&mut self, goal: Goal) {
-        self.sights.goals.note(goal, true);
+    pub(super) fn note_goal(&mut self, point: CoveragePoint) {
+        self.sights.coverage.record(point, true);
     }
 
     pub(super) fn look(&mut self) {
@@ -167,7 +174,7 @@ impl World {
 
     pub(super) fn look_at_opened(&mut self) {
         let World { sights, nodes, at, .. } = self;
-        sights.opened(*at, nodes[*at].member.as_ref().expect("just opened").replica.raft());
+        sights.opened(*at, nodes[*at].member.as_ref().expect("the process was just started").replica.raft());
     }
 
     pub(super) fn look_at_sent(&mut self, message: &Message, is_lost: bool) {
@@ -176,15 +183,19 @@ impl World {
 
     pub(super) fn look_at_heard(&mut self, message: &Message) {
         let World { sights, nodes, at, .. } = self;
-        sights.heard(*at, message, nodes[*at].member.as_ref().expect("it hears").replica.raft());
+        sights.heard(
+            *at,
+            message,
+            nodes[*at].member.as_ref().expect("the receiver is running").replica.raft(),
+        );
     }
 
     pub(super) fn look_at_reply(&mut self, reply: &Reply) {
-        let goals = &mut self.sights.goals;
-        sometimes!(goals, TimeoutLeaderFailed, *reply == Reply::Refused(ApiError::TimeoutLeaderFailed));
+        let coverage = &mut self.sights.coverage;
+        sometimes!(coverage, TimeoutLeaderFailed, *reply == Reply::Refused(ApiError::TimeoutLeaderFailed));
     }
 
-    /// Just before a process dies; `of_power` if by a power cut.
+    /// Observes the selected node just before its process exits.
     pub(super) fn look_at_death(&mut self, of_power: bool) {
         let Some(member) = &self.nodes[self.at].member else { return };
         let seen = self.sights.nodes.entry(self.at).or_default();

@@ -1,9 +1,9 @@
-//! What befalls the disk of one member of several: it stalls, has no room, fails operations, or its files rot while the
-//! member is down.
+//! Disk faults of cluster members: stalls, a full disk, I/O errors, and bit rot while the member is stopped.
 //!
-//! A process that ends because of its disk is excused, and opened again later. One whose index or history is damaged must
-//! say so, now or when it comes across the damage; then its operator takes the machine away for good, and another one
-//! takes its place. A damaged log is for the leader to repair.
+//! A process may exit because of an injected I/O error, and is restarted later. A corrupt WAL must be
+//! repaired from the leader. A member with a corrupt index or history must report the corruption, either at
+//! startup or when it reads the data. The simulator then acts as the operator and decommissions the node, so
+//! that it can be replaced.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -15,65 +15,77 @@ use engine::request::{Alarm, AlarmAction, AlarmKind, Write};
 
 use super::{Stop, World};
 use crate::call::MEMBER;
-use crate::coverage::Goal;
+use crate::coverage::CoveragePoint;
 use crate::faults::bit_rot::{self, Zone};
 
-/// Alarms that members raise again after their disks have room.
+/// The maximum number of attempts to clear NOSPACE alarms. Members may raise an alarm again after their disks
+/// have free space.
 const ALARMS_MAX: u32 = 100;
 
-/// Leadership is handed over, in vain perhaps, for so long.
+/// The longest time that a leadership transfer takes to succeed or fail.
 const HAND_OVER_MAX: Duration = Duration::from_secs(1);
 
-/// Places that are tried for one that rot may hit.
+/// The maximum number of attempts to find a suitable bit to flip in the WAL.
 const PLACES_MAX: u64 = 100;
 
-/// What is wrong with a machine's disk.
+/// The faults that are currently injected into a node's disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Trouble {
-    /// Nothing completes before this time.
+    /// No operation completes before this time.
     pub stalls_until: Duration,
-    /// One operation in so many fails; 0 for none.
+    /// One in this many operations fails. 0 disables failures.
     fails_one_in: u64,
-    /// There is hardly any room.
+    /// Whether the capacity of the disk has been limited.
     is_full: bool,
-    /// What has rotted.
+    /// The files in which bits have been flipped.
     rot: Rot,
 }
 
-/// Which files of a member have rotted.
+/// The kind of file that has been corrupted on a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Rot {
     #[default]
     None,
-    /// The log: the leader repairs it.
+    /// The WAL is corrupt. The leader repairs it.
     Log,
-    /// Index or history: the member is replaced.
+    /// The index or history is corrupt. The member must be replaced.
     Store,
 }
 
 impl World {
-    /// Nothing that the disk does comes to its end for so long.
+    /// Prevents the selected node's disk from completing any operation for `time`.
     pub fn stall_disk(&mut self, time: Duration) {
         self.nodes[self.at].trouble.stalls_until = self.now + time;
     }
 
-    /// No more than so many bytes are left on the disk.
+    /// Limits the selected node's disk to `free_bytes` bytes of free space.
     pub fn fill_disk(&mut self, room: u64) {
-        let used: u64 = self.disk_mut().list().expect("a list").iter().map(|(_, len)| len).sum();
+        let used: u64 = self
+            .disk_mut()
+            .list()
+            .expect("the simulated disk can list its files")
+            .iter()
+            .map(|(_, len)| len)
+            .sum();
         self.disk_mut().set_capacity(Some(used + room));
         self.nodes[self.at].trouble.is_full = true;
         self.judge.full_disk = true;
-        self.note_goal(Goal::DiskFull);
+        self.note_goal(CoveragePoint::DiskFull);
     }
 
-    /// One operation in so many fails from now on.
+    /// Makes one in `one_in` operations on the selected node's disk fail from now on.
     pub fn break_disk(&mut self, one_in: u64) {
         self.nodes[self.at].trouble.fails_one_in = one_in;
     }
 
-    /// A bit of the log changes, at a place that later blocks say to be durable.
+    /// Flips a bit in a WAL block of the selected node that a later block records as durable. Does nothing if
+    /// no such block is found.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a process is running on the node.
     pub fn rot_log(&mut self) {
-        assert!(!self.is_running(), "files rot while nobody writes them");
+        assert!(!self.is_running(), "the process must be stopped before its files are corrupted");
         for nth in 0..PLACES_MAX {
             let Some(place) = bit_rot::pick_bit(self, Zone::Log, nth) else { return };
             if !bit_rot::is_in_window(self.disk_mut(), place.0, place.1) {
@@ -83,7 +95,12 @@ impl World {
         }
     }
 
-    /// The member has no disk any more, or one whose index or history has rotted in some places.
+    /// Destroys the disk of `node`. In runs with disk faults, half of the calls instead stop the node and
+    /// flip up to four bits in its index and history.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the disk is destroyed while another lost member has not been removed yet.
     pub fn lose_disk(&mut self, node: usize) {
         self.stand_at(node);
         if !self.settings.rough || self.pcg.one_in(2) {
@@ -98,9 +115,14 @@ impl World {
         }
     }
 
-    /// A bit of the index or the history changes: of a header in every second place.
+    /// Flips a bit in the index or history of the selected node. If `index` is even, the bit is in or near a
+    /// header.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a process is running on the node.
     pub fn rot_store(&mut self, zone: Zone, nth: u64) {
-        assert!(!self.is_running(), "files rot while nobody writes them");
+        assert!(!self.is_running(), "the process must be stopped before its files are corrupted");
         self.nodes[self.at].trouble.rot = Rot::Store;
         if let Some(place) = bit_rot::pick_bit(self, zone, nth) {
             self.flip(place);
@@ -109,19 +131,19 @@ impl World {
 
     fn flip(&mut self, (file, offset, bit): (FileName, u64, u8)) {
         let (now, at) = (self.now.as_micros(), self.at);
-        self.trace.note(format_args!("{now} node {at} bit {bit} of byte {offset} of {file} rots\n"));
+        self.trace.note(format_args!("{now} node {at} bit {bit} of byte {offset} of {file} flipped\n"));
         self.disk_mut().flip_bit(file, offset, bit);
     }
 
-    /// Whether the files of some member that is still there have rotted.
+    /// Returns whether any node that is still in service has corrupt files.
     pub fn has_rotten(&self) -> bool {
         self.nodes.iter().any(|node| node.trouble.rot != Rot::None && !node.gone)
     }
 
-    /// An operation is about to be submitted; it may be one that fails.
+    /// Decides whether `op`, which is about to be submitted, fails.
     pub(super) fn perhaps_fails(&mut self, op: &Op) {
-        // The log goes around the page cache, and what a failed sync leaves of it is honest: the simulated disk does not
-        // know that.
+        // WAL syncs never fail here. The real WAL bypasses the page cache, so a failed sync cannot leave
+        // blocks that are marked clean but were never written. The simulated disk does not model this.
         let is_log_sync = matches!(op, Op::Sync { file: FileName::Log(_) });
         let one_in = self.nodes[self.at].trouble.fails_one_in;
         if one_in > 0 && !is_log_sync && self.pcg.one_in(one_in) {
@@ -130,8 +152,12 @@ impl World {
         }
     }
 
-    /// A process has ended, or could not be opened: fine if its disk is to blame. Without room none can be opened, but one
-    /// that runs goes on.
+    /// Accepts `error` if a fault injected into the selected node's disk explains it, and returns it
+    /// otherwise.
+    ///
+    /// A full disk explains a failure to start but not an exit, because a running process must survive a full
+    /// disk. After an accepted error the process is killed, and a node with a corrupt store is
+    /// decommissioned.
     pub(super) fn excuse(&mut self, stop: Stop) -> Result<(), Stop> {
         let trouble = self.nodes[self.at].trouble;
         let is_to_blame = trouble.fails_one_in > 0 || trouble.rot == Rot::Store;
@@ -148,21 +174,21 @@ impl World {
             self.kill();
         }
         let is_rotten = trouble.rot == Rot::Store;
-        self.note_goal(if is_rotten { Goal::DamageFound } else { Goal::DiskFailed });
+        self.note_goal(if is_rotten { CoveragePoint::CorruptionDetected } else { CoveragePoint::DiskFailed });
         if is_rotten {
             self.replace();
         }
         Ok(())
     }
 
-    /// The machine goes for good; the cluster is to remove it, and may add another.
+    /// Decommissions the selected node and marks it as lost, so that the cluster is asked to remove it.
     fn replace(&mut self) {
-        assert!(self.coming.lost.is_none(), "one at a time");
+        assert!(self.coming.lost.is_none(), "only one member may be lost at a time");
         self.coming.lost = Some(self.at);
         self.take_away(self.at);
     }
 
-    /// All disks work again; what has rotted stays so.
+    /// Ends all disk stalls, I/O errors and capacity limits. Corrupt files stay corrupt.
     pub(super) fn mend_disks(&mut self) {
         for node in 0..self.nodes.len() {
             self.stand_at(node);
@@ -170,14 +196,15 @@ impl World {
             (trouble.stalls_until, trouble.is_full) = (Duration::ZERO, false);
             let failed = std::mem::take(&mut trouble.fails_one_in) > 0;
             self.disk_mut().set_capacity(None);
-            // An operation under way may be about to fail.
+            // An operation in flight may already be marked to fail, so end the process now.
             if failed && self.is_running() {
                 self.kill();
             }
         }
     }
 
-    /// In peace, when all agree: logs are repaired, and a disk that has rotted here and there is not kept.
+    /// Decommissions nodes whose index or history was corrupted, even if they have not noticed. Call this
+    /// after the cluster has converged, when corrupt WALs have been repaired.
     pub fn replace_rotten(&mut self) {
         for node in 0..self.nodes.len() {
             let rot = std::mem::take(&mut self.nodes[node].trouble.rot);
@@ -188,14 +215,16 @@ impl World {
         }
     }
 
-    /// Leaves out the alarms that members raised because their disks were full: clients know only of the first member's.
+    /// Removes the alarms that members raised because their disks were full. The checker only tracks the
+    /// alarm of the first member, which clients control.
     pub(super) fn leave_out_raised(&self, alarms: &mut Vec<(u64, AlarmKind)>) {
         if self.judge.full_disk && self.nodes.len() > 1 {
             alarms.retain(|(member, _)| *member == MEMBER);
         }
     }
 
-    /// In peace: the operator lowers the alarms that members raised because their disks were full.
+    /// Clears the alarms that members raised because their disks were full, as an operator would during
+    /// recovery.
     pub(super) fn lower_alarms(&mut self) -> Result<(), Stop> {
         for _ in 0..ALARMS_MAX {
             let Some(leader) = self.leader() else {
@@ -207,13 +236,13 @@ impl World {
             self.stand_at(leader);
             let now = self.now();
             let alarm = Alarm { action: AlarmAction::Deactivate, member, kind };
-            // Refused or lost, it is tried again.
+            // If the proposal is rejected or lost, the next iteration repeats it.
             let _ = self.member().replica.propose(now, CallId::NOBODY, &Write::Alarm(alarm), 0);
             self.pump().or_else(|stop| self.excuse(stop))?;
-            // A leader that is handing over lets it wait.
+            // A leader delays proposals while it is transferring leadership.
             self.wait(HAND_OVER_MAX)?;
             self.agree()?;
         }
-        Err(Stop::Violation(format!("{:?} is raised again and again", AlarmKind::NoSpace)))
+        Err(Stop::Violation(format!("{:?} is raised again each time it is cleared", AlarmKind::NoSpace)))
     }
 }

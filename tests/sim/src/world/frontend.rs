@@ -1,4 +1,7 @@
-//! Another core of a member: half of the reads are served there, and all watchers.
+//! A simulated frontend thread, which serves all watchers and half of the reads of a member.
+//!
+//! The thread accesses the store through a [`ReadView`]. Its iterations are events with a random delay, so it
+//! often lags behind the replica thread.
 
 use std::time::Duration;
 
@@ -7,24 +10,25 @@ use engine::replica::view::Outpost;
 
 use super::{Inside, Member, Node, Stop, World};
 use crate::call::Request;
-use crate::coverage::Goal;
+use crate::coverage::CoveragePoint;
 use crate::serve::{Served, Serving};
 use crate::watching;
 
-/// The core. It has a turn now and then, when something waits for it.
+/// The state of a frontend thread. An iteration is scheduled whenever the thread has work.
 pub(super) struct Elsewhere {
     outpost: Outpost,
     serving: Serving,
     watches: watching::Serving,
-    /// Reads to begin, and those that want another slice.
+    /// Reads that have not been started yet.
     begun: Vec<u64>,
+    /// Reads that have used up their budget and continue in the next iteration.
     again: Vec<u64>,
-    /// A turn is scheduled.
+    /// Whether an iteration is in the event queue.
     turning: bool,
 }
 
 impl Elsewhere {
-    /// Serves the watchers of a process that has just begun.
+    /// Creates the frontend thread of a process that has just started.
     pub fn new(outpost: Outpost, watches: watching::Serving) -> Elsewhere {
         let (begun, again) = (Vec::new(), Vec::new());
         Elsewhere { outpost, serving: Serving::default(), watches, begun, again, turning: false }
@@ -32,7 +36,8 @@ impl Elsewhere {
 }
 
 impl World {
-    /// Hands a call to the other core, if there is one and it may have it.
+    /// Passes every second read to the frontend thread, if there is one. Returns whether this call was
+    /// passed.
     pub(super) fn passes_on(&mut self, call: u64, request: &Request) -> bool {
         let reads = request.as_write().is_none() && !matches!(request, Request::Renew(_));
         let Some(elsewhere) = &mut self.member().elsewhere else { return false };
@@ -44,7 +49,8 @@ impl World {
         passes
     }
 
-    /// Something waits for the other core; it may be late.
+    /// Schedules an iteration of the frontend thread after a random delay of up to 2 ms, unless one is
+    /// already scheduled.
     pub(super) fn wake_elsewhere(&mut self) {
         let Some(elsewhere) = &mut self.member().elsewhere else { return };
         if !std::mem::replace(&mut elsewhere.turning, true) {
@@ -54,7 +60,7 @@ impl World {
         }
     }
 
-    /// A turn of the other core.
+    /// Runs one iteration of the selected node's frontend thread.
     pub(super) fn turn_elsewhere(&mut self) -> Result<(), Stop> {
         let now = self.now();
         let judge = &self.judge;
@@ -75,7 +81,7 @@ impl World {
                     served.push((call.0, serving.advance(call.0, &request(call.0), &mut visit)?));
                 }
                 Event::Refused { call, error } => served.push((call.0, serving.refuse(call.0, error))),
-                other => unreachable!("an outpost is not told of {other:?}"),
+                other => unreachable!("a read view never receives {other:?}"),
             }
         }
         for call in again.drain(..) {
@@ -92,16 +98,17 @@ impl World {
             self.wake_elsewhere();
         }
         if !served.is_empty() {
-            self.note_goal(Goal::ReadOnOtherCore);
+            self.note_goal(CoveragePoint::FrontendRead);
         }
         if has_asked {
-            self.note_goal(Goal::OtherCoreAsked);
+            self.note_goal(CoveragePoint::FrontendRequest);
         }
         served.into_iter().for_each(|(call, served)| self.on_served(call, served));
         if has_asked { self.pump() } else { Ok(()) }
     }
 
-    /// Lets the watchers there read what there is; none if there is no such core.
+    /// Makes the watch clients of the frontend thread read all available messages. Returns whether nothing
+    /// remains to be delivered, or `None` if there is no frontend thread.
     pub(super) fn drain_elsewhere(&mut self) -> Result<Option<bool>, Stop> {
         let now = self.now();
         let Node { watching, member, .. } = &mut self.nodes[self.at];

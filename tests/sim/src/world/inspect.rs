@@ -1,4 +1,7 @@
-//! A look at everything that is stored, by way of the running replica: what the judge settles by.
+//! Inspects a member: reads its whole store through the running replica and has the checkers verify it.
+//!
+//! An inspection verifies the calls since the previous one, the users and roles, and the watchers. It then
+//! compares full range reads and `HashKV` results at several revisions with the model.
 
 use std::time::Duration;
 
@@ -18,14 +21,14 @@ use crate::dump::{Dump, Pause, Reader};
 use crate::hash;
 use crate::serve::{self, PROBE};
 
-/// Reclaim of all there is in a run takes no longer, in simulated time.
+/// The simulated time within which reclaim must have freed all obsolete data.
 const RECLAIM_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// In peace watchers hear everything within this time.
+/// The simulated time within which watchers must receive all events when there are no faults.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(30);
 
 impl World {
-    /// Waits for what was found cold.
+    /// Loads the data for a cache miss and waits until it is in memory.
     fn fetch(&mut self, cold: &Cold) -> Result<(), Stop> {
         let Member { replica, serving, .. } = self.member();
         serving.probe_may_go = false;
@@ -37,15 +40,18 @@ impl World {
         self.pump()?;
         while !self.member().serving.probe_may_go && !self.member().serving.probe_refused {
             if !self.step_aside()? {
-                return Err(Stop::Violation("what was cold never came".into()));
+                return Err(Stop::Violation(
+                    "the event queue is empty, but a load or read index is still pending".into(),
+                ));
             }
         }
         Ok(())
     }
 
-    /// Waits until the node may read what is current; false if it must ask again.
+    /// Waits for a read index, so that the selected node's state is current. Returns `false` if the request
+    /// failed and must be retried.
     fn confirm(&mut self) -> Result<bool, Stop> {
-        // Until there is a leader, who waits for a read hears of the new one and no more.
+        // A read that starts while there is no leader would only fail with a leader change.
         while self.replica().raft().leader().is_none() {
             self.step_aside()?;
         }
@@ -58,32 +64,42 @@ impl World {
         Ok(!self.member().serving.probe_refused)
     }
 
-    /// The next event, wherever it is; then back to this node.
+    /// Processes the next event on any node, and then selects the current node again.
     fn step_aside(&mut self) -> Result<bool, Stop> {
         let at = self.at;
         let stepped = self.step();
         self.stand_at(at);
         if !self.is_running() {
-            return Err(Stop::Violation(format!("node {at} ended while it was looked at")));
+            return Err(Stop::Violation(format!("the process on node {at} exited during its inspection")));
         }
         stepped
     }
 
-    /// Once all calls are ended: reads everything that is stored, has it judged, and compares what ranges say of it.
+    /// Waits for all calls to end and then inspects the member of a single-node world.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if a check fails, or the replica's error if it exits.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no process is running.
     pub fn inspect(&mut self) -> Result<(), Stop> {
         self.run_until_quiet()?;
         self.inspect_node()
     }
 
-    /// The same for one member of several. What the first has shown the others must show too, and what happened since.
+    /// Inspects the selected node. In a cluster, each member must store everything that the members inspected
+    /// before it did, plus any later revisions.
     pub(super) fn inspect_node(&mut self) -> Result<(), Stop> {
         while !self.confirm()? {
-            // By a change that was asked for before the peace, and comes about now.
+            // A removal that was requested during the fault phase has only now taken effect.
             if self.replica().is_removed() {
                 return Ok(());
             }
         }
-        // Another core may still be standing from before the peace, for long enough that a lease runs out behind the dump.
+        // The frontend thread may still be delayed by the fault phase. Wait for it before the dump, because a
+        // lease could expire during the wait and make the dump outdated.
         self.drain_watchers()?;
         let model = self.judge.model().clone();
         let mut reader = Reader::new(&model);
@@ -115,7 +131,7 @@ impl World {
         self.check_hashes(&dump)
     }
 
-    /// Compares hashes with what the model makes of them.
+    /// Compares the hash of the last compaction and the hashes at three revisions with those of the model.
     fn check_hashes(&mut self, dump: &Dump) -> Result<(), Stop> {
         let oldest = dump.compacted.max(1);
         let between = oldest + self.pcg.below((dump.revision - oldest + 1) as u64) as i64;
@@ -129,14 +145,15 @@ impl World {
             let right = hash::hash(self.judge.model(), compacted.0, revision.0, of_compaction);
             if hash != right {
                 return Err(Stop::Violation(format!(
-                    "{told:?}, of a compaction: {of_compaction}; right is {right}"
+                    "the replica computed {told:?} (compaction hash: {of_compaction}), but \
+                     the model expects {right}"
                 )));
             }
         }
         Ok(())
     }
 
-    /// Lets every watcher read what there is.
+    /// Processes events until every watcher has received all its events.
     fn drain_watchers(&mut self) -> Result<(), Stop> {
         let until = self.now + DRAIN_TIME_MAX;
         loop {
@@ -146,7 +163,9 @@ impl World {
                 None => {
                     let Node { watching, member, .. } = &mut self.nodes[self.at];
                     let Member { watches, replica, .. } = member.as_mut().expect("the process runs");
-                    let watches = watches.as_mut().expect("there is no other core");
+                    let watches = watches
+                        .as_mut()
+                        .expect("without a frontend thread, the replica thread serves watchers");
                     watching.drain(now, watches, replica)?.map_err(Stop::Violation)?
                 }
             };
@@ -155,15 +174,17 @@ impl World {
             }
             self.pump()?;
             if self.now > until || !self.step_aside()? {
-                return Err(Stop::Violation("watchers wait, and what they wait for does not come".into()));
+                return Err(Stop::Violation("watchers did not receive all their events in time".into()));
             }
         }
     }
 
-    /// One hash, to its end, with nothing else going on.
+    /// Computes the `HashKV` result at `revision`, waiting for data to be loaded where necessary.
     fn hash(&mut self, revision: i64) -> Result<KvHash, Stop> {
         let task = HashTask::new(&self.replica().view(), revision);
-        let mut task = task.map_err(|error| Stop::Violation(format!("no hash at {revision}: {error:?}")))?;
+        let mut task = task.map_err(|error| {
+            Stop::Violation(format!("cannot compute the hash at revision {revision}: {error:?}"))
+        })?;
         loop {
             match task.advance(&self.replica().view(), &mut Budget(u32::MAX)) {
                 Ok(Progress::Done(hash)) => return Ok(hash),
@@ -173,8 +194,12 @@ impl World {
         }
     }
 
-    /// Waits until all that compaction made dead is given back, down to the files. Meanwhile every client of a watch
-    /// reads: what one that stands still has yet to be told is kept for it.
+    /// Waits until all data that compaction made obsolete has been freed, including its files. Watch clients
+    /// keep reading meanwhile, because undelivered events cannot be reclaimed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`World::step`], or a violation if this takes more than 30 simulated seconds.
     pub fn wait_for_reclaim(&mut self) -> Result<(), Stop> {
         self.run_until_quiet()?;
         let until = self.now + RECLAIM_TIME_MAX;
@@ -186,12 +211,14 @@ impl World {
             self.drain_watchers()?;
             if self.now > until || !self.step_aside()? {
                 let reclaimed = self.replica().store().reclaimed();
-                return Err(Stop::Violation(format!("reclaim to {compacted} has no end: {reclaimed:?}")));
+                return Err(Stop::Violation(format!(
+                    "reclaim up to revision {compacted} did not finish: {reclaimed:?}"
+                )));
             }
         }
     }
 
-    /// One range, to its end, with nothing else going on.
+    /// Executes a range read, waiting for data to be loaded where necessary.
     fn read(&mut self, range: &Range) -> Result<Reply, Stop> {
         let mut task: Option<RangeTask> = None;
         let mut answer = None;
@@ -204,14 +231,14 @@ impl World {
                         Err(error) => return Ok(Some(Reply::Refused(error))),
                     }
                 }
-                let task = task.as_mut().expect("just begun");
+                let task = task.as_mut().expect("the task was just created");
                 if answer.is_none() {
                     match task.advance(&replica.view(), &mut Budget(u32::MAX))? {
                         Progress::Done(done) => answer = Some(Response::Range(done)),
                         Progress::More => return Ok(None),
                     }
                 }
-                serve::copy(answer.as_ref().expect("just read"), replica).map(Some)
+                serve::copy(answer.as_ref().expect("the read has completed"), replica).map(Some)
             };
             match step() {
                 Ok(Some(reply)) => return Ok(reply),
@@ -221,7 +248,12 @@ impl World {
         }
     }
 
-    /// Whether a version that a reader holds on to stays as it is while the member goes on for a while.
+    /// Pins the current version of the index, processes `events` events, and checks that the pinned version
+    /// has not changed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`World::step`], or a violation if the version changed.
     pub fn hold_version(&mut self, events: u64) -> Result<(), Stop> {
         let reader = self.replica().store().pages().reader();
         let guard = reader.pin();
@@ -236,14 +268,16 @@ impl World {
             return Ok(());
         }
         match before {
-            // Something is not in memory: this version cannot be looked at.
+            // Part of this version is not in memory, so it cannot be compared.
             Err(index::Error::Miss(_)) => Ok(()),
-            _ => Err(Stop::Violation(format!("a pinned version changed from {before:?} to {after:?}"))),
+            _ => Err(Stop::Violation(format!(
+                "a pinned version of the index contained {before:?} and now contains {after:?}"
+            ))),
         }
     }
 }
 
-/// All keys of a pinned version, with the records that the index names.
+/// Returns all keys in a pinned version of the index, each with the sequence number of its newest record.
 fn pinned_keys(guard: &pager::Guard<'_>) -> Result<Vec<(Vec<u8>, u64)>, index::Error> {
     let version = guard.version();
     let Some(page) = version.root.filter(|_| version.tag[0] > 0) else { return Ok(Vec::new()) };

@@ -1,4 +1,7 @@
-//! Members that come and go: nodes that are added, changes that are asked for, and what became of them.
+//! Membership in the simulated world: adding nodes, requesting changes, and checking that members agree.
+//!
+//! This module provides the operations. The cluster scenario in [`crate::cluster`] and the scripted tests
+//! decide which changes to request.
 
 use std::time::Duration;
 
@@ -14,22 +17,22 @@ use crate::checker::says_nothing;
 use crate::clock::Clock;
 use crate::watching::Watching;
 
-/// Calls from here up are changes of members.
+/// The first call ID of membership changes.
 const FIRST_CALL: u64 = 1 << 61;
 
-/// How members of a run come and go.
+/// The membership settings of a run, and the changes requested so far.
 #[derive(Clone, Debug, Default)]
 pub struct Coming {
-    /// They do; if not, nobody has a name.
+    /// Whether the run has membership changes. If not, members have only IDs, and no names or URLs.
     pub on: bool,
-    /// See [`Config::strict_reconfig`].
+    /// Whether changes use etcd's strict reconfiguration check. See [`Config::strict_reconfig`].
     pub strict: bool,
-    /// One that lost its disk and is a member still.
+    /// The node that has lost its disk but has not been removed from the cluster yet.
     pub lost: Option<usize>,
     asked: Vec<Asked>,
 }
 
-/// A change that was asked for.
+/// A requested membership change and its response, once there is one.
 #[derive(Clone, Debug)]
 struct Asked {
     change: MemberChange,
@@ -37,7 +40,7 @@ struct Asked {
 }
 
 impl Coming {
-    /// Changes that were made, and those that were refused.
+    /// Returns the number of changes that succeeded and the number that returned an error.
     pub fn counts(&self) -> (u64, u64) {
         let answers = || self.asked.iter().filter_map(|asked| asked.answer.as_ref());
         (
@@ -47,19 +50,19 @@ impl Coming {
     }
 }
 
-/// The id of a node.
+/// Returns the member ID of a node.
 fn id_of(node: usize) -> u64 {
     MEMBER + node as u64
 }
 
-/// A node as a new member.
+/// Returns the member record with which `node` is added to the cluster.
 pub fn member_of(node: usize, is_learner: bool) -> Member {
     let id = id_of(node);
     Member { id, peer_urls: vec![format!("http://peer:{id}")], is_learner, ..Member::default() }
 }
 
 impl World {
-    /// What a member is told of the cluster when it is opened.
+    /// Sets the selected node's ID, name, URLs and initial member list in `config`.
     pub(super) fn introduce(&self, config: &mut Config) {
         let node = &self.nodes[self.at];
         config.member = node.id;
@@ -75,7 +78,8 @@ impl World {
         config.strict_reconfig = self.coming.strict;
     }
 
-    /// A machine more, which may be added to the cluster.
+    /// Creates a node with an empty disk and a random clock, and returns its index. The node is neither
+    /// started nor added to the cluster.
     pub fn add_node(&mut self) -> usize {
         let nth = self.nodes.len();
         let (clock, seed) = (Clock::any(&mut self.pcg), self.pcg.next_u64());
@@ -86,7 +90,8 @@ impl World {
         nth
     }
 
-    /// The node never runs again.
+    /// Selects `node`, kills its process and prevents it from being started again. This does not remove it
+    /// from the cluster.
     pub fn take_away(&mut self, node: usize) {
         self.stand_at(node);
         if self.is_running() {
@@ -95,12 +100,21 @@ impl World {
         self.nodes[node].gone = true;
     }
 
-    /// Whether it never runs again.
+    /// Returns whether the selected node has been decommissioned.
     pub fn is_gone(&self) -> bool {
         self.nodes[self.at].gone
     }
 
-    /// Asks the node for a change. Returns its number; see [`World::answer`].
+    /// Requests a membership change on the selected node. Returns the number to pass to
+    /// [`World::change_response`].
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation or an unexpected replica error from the iteration that follows the request.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no process is running on the node.
     pub fn ask(&mut self, change: MemberChange) -> Result<usize, Stop> {
         let number = self.coming.asked.len();
         self.trace.note(format_args!(
@@ -116,12 +130,13 @@ impl World {
         Ok(number)
     }
 
-    /// What a change was answered, if it was.
+    /// Returns the response to the membership change `number`, or `None` if there is none yet.
     pub fn answer(&self, number: usize) -> Option<&Answer> {
         self.coming.asked[number].answer.as_ref()
     }
 
-    /// Whether an answer to this call is one to a change; it is kept.
+    /// Stores the response if `call` is a membership change, and returns whether it is. A node that has never
+    /// started is decommissioned if the request to add it definitely failed.
     pub(super) fn on_change_answer(&mut self, call: CallId, answer: &Answer) -> bool {
         let Some(number) = call.0.checked_sub(FIRST_CALL).filter(|n| *n < self.coming.asked.len() as u64)
         else {
@@ -129,7 +144,7 @@ impl World {
         };
         self.trace.note(format_args!("{} change {number} {answer:?}\n", self.now.as_micros()));
         let asked = &mut self.coming.asked[number as usize];
-        assert!(asked.answer.is_none(), "a second answer to {:?}", asked.change);
+        assert!(asked.answer.is_none(), "received a second response to {:?}", asked.change);
         asked.answer = Some(answer.clone());
         let not_to_be = answer.as_ref().is_err_and(|error| !says_nothing(*error));
         if let MemberChange::Add(member) = &asked.change
@@ -141,7 +156,7 @@ impl World {
         true
     }
 
-    /// Whether the running node takes itself for a member, as clients would find it.
+    /// Returns whether `node` is running and considers itself a member of the cluster.
     fn is_member(&self, node: usize) -> bool {
         self.nodes[node].member.as_ref().is_some_and(|member| {
             let replica = &member.replica;
@@ -149,29 +164,38 @@ impl World {
         })
     }
 
-    /// Nodes that run and take themselves for members.
+    /// Returns the nodes that are running and consider themselves members of the cluster.
     pub fn members_running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.is_member(*node)).collect()
     }
 
-    /// Which node everything concerns.
+    /// Returns the index of the selected node.
     pub fn standing_at(&self) -> usize {
         self.at
     }
 
-    /// The replica of the leader, in peace.
+    /// Returns the replica of the current leader.
+    ///
+    /// # Panics
+    ///
+    /// Panics if there is no leader.
     pub fn leading(&self) -> &Replica {
-        let leader = self.leader().expect("in peace somebody leads");
-        &self.nodes[leader].member.as_ref().expect("it leads").replica
+        let leader = self.leader().expect("the cluster has a leader");
+        &self.nodes[leader].member.as_ref().expect("the leader is running").replica
     }
 
-    /// Events, for so long.
+    /// Processes events until at least `time` of simulated time has passed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`World::run_until`].
     pub fn wait(&mut self, time: Duration) -> Result<(), Stop> {
         let until = self.now + time;
         self.run_until(|world| world.now >= until)
     }
 
-    /// The nodes that belong to the cluster as the leader says, but for one that lost its disk.
+    /// Returns the nodes in the leader's membership, except for one that has lost its disk. The result is
+    /// empty if there is no leader. In a run without membership changes it is always all nodes.
     pub fn belonging(&self) -> Vec<usize> {
         if !self.coming.on {
             return (0..self.nodes.len()).collect();
@@ -183,28 +207,33 @@ impl World {
             .collect()
     }
 
-    /// What members do not agree on: all who belong to the cluster say the same of it, each has told its name, and whoever
-    /// was removed and can reach one of them knows it.
+    /// Describes the first disagreement about the membership, or returns `None` if there is none.
+    ///
+    /// All members must have the same membership and Raft configuration, and each must have published its
+    /// name and client URLs. A removed node must know of its removal if it can reach a current member.
     pub(super) fn quarrel(&self) -> Option<String> {
         if !self.coming.on {
             return None;
         }
         let leader = self.leader().and_then(|leader| self.nodes[leader].member.as_ref());
-        let Some(leader) = leader else { return Some("nobody leads".into()) };
+        let Some(leader) = leader else { return Some("there is no leader".into()) };
         let (roster, conf) = (leader.replica.roster(), leader.replica.raft().conf_state());
         if !roster.voters().map(|voter| voter.id).eq(conf.voters.iter().map(|id| id.0)) {
-            return Some(format!("{roster:?} beside {conf:?}"));
+            return Some(format!("the voters in {roster:?} differ from those in {conf:?}"));
         }
         let belonging = self.belonging();
         for node in &belonging {
             let id = id_of(*node);
-            let known = roster.get(id).expect("it belongs to the cluster");
+            let known = roster.get(id).expect("the node is in the leader's membership");
             if known.name != format!("m{id}") || known.client_urls.is_empty() {
-                return Some(format!("{known:?} is not published"));
+                return Some(format!("{known:?} has not published its name and client URLs"));
             }
             let replica = self.nodes[*node].member.as_ref().map(|member| &member.replica);
             if replica.is_none_or(|own| own.roster() != roster || own.raft().conf_state() != conf) {
-                return Some(format!("{:?} at node {node}, not {roster:?}", replica.map(Replica::roster)));
+                return Some(format!(
+                    "node {node} has membership {:?}, but the leader has {roster:?}",
+                    replica.map(Replica::roster)
+                ));
             }
         }
         let unknowing = |node: &&Node| {
@@ -217,9 +246,8 @@ impl World {
                 knows != roster.is_removed(node.id) && (knows || belonging.iter().any(reaches))
             })
         };
-        self.nodes
-            .iter()
-            .find(unknowing)
-            .map(|node| format!("{} is wrong about its removal: {roster:?}", node.id))
+        self.nodes.iter().find(unknowing).map(|node| {
+            format!("member {} is wrong about whether it was removed; the leader has {roster:?}", node.id)
+        })
     }
 }

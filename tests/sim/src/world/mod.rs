@@ -1,34 +1,34 @@
-//! One thread, one event heap, one virtual clock: real replicas, driven as their documentation says, on disks that
-//! complete operations in any order the rules allow.
+//! The event loop of the simulator, which runs real replicas on simulated disks, clocks and a network.
 //!
-//! A [`World`] is a run. Everything random comes from its seed. Its members live, die ([`World::cut_power`],
-//! [`World::kill`]), and are opened again on what their disks have kept. Most runs have one member; those of
-//! [`crate::cluster`] have several, with a network between them. Whatever happens, happens to one of them at a time:
-//! the one of [`World::stand_at`].
+//! A [`World`] holds the state of one run and executes it on one thread. It takes events from a queue in
+//! order of simulated time, and drives each replica as the server's event loop would. Disk operations
+//! complete in any order that the disk interface allows. All randomness comes from the seed.
+//!
+//! A *node* is a simulated machine with a disk and a clock. A *process* is one run of the server on a node.
+//! It starts with [`World::open`] and ends with [`World::shut_down`], [`World::kill`] or
+//! [`World::cut_power`]. The next process recovers from what the disk has kept.
+//!
+//! Most methods act on the *selected node*. Set it with [`World::select_node`]. Processing an event selects
+//! the node on which the event occurs, so select a node again after running events.
+//!
+//! The submodules add methods to [`World`]:
+//!
+//! - `clients` and `administrator` send key-value requests and auth requests.
+//! - `frontend` simulates a member's frontend thread.
+//! - `cluster` delivers messages and runs the recovery phase (see [`crate::cluster`]).
+//! - [`members`] handles membership changes.
+//! - `disks` injects disk faults into cluster members.
+//! - `inspect` reads a member's store and verifies it.
+//! - `coverage_probes` detects coverage points.
 
-// A look at everything, with nothing else going on.
-mod inspect;
-
-// Several members.
-mod group;
-
-// Members that come and go.
-pub mod members;
-
-// What clients do while they wait.
-mod clients;
-
-// Who changes users and roles.
 mod administrator;
-
-// Disks that stall, fill, fail and rot.
-mod disks;
-
-// What is worth having seen.
+mod clients;
+mod cluster;
 mod coverage_probes;
-
-// Another core of a member.
+mod disks;
 mod frontend;
+mod inspect;
+pub mod members;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -45,8 +45,8 @@ use raft::MemberId;
 use crate::call::{MEMBER, Request};
 use crate::checker::Judge;
 use crate::clock::Clock;
+use crate::compaction_hashes::Hashes;
 use crate::consensus::Consensus;
-use crate::hashes::Hashes;
 use crate::leader_stickiness::Loyalty;
 use crate::network::Network;
 use crate::serve::{PROBE, Serving};
@@ -57,103 +57,91 @@ use crate::workload::Workload;
 use administrator::Administrator;
 use frontend::Elsewhere;
 
-/// Why a run does not go on.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// An error that ends a run, unless an injected fault explains it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stop {
-    /// The replica gave up: fine where the disk failed, a violation elsewhere.
-    Fatal(Fatal),
-    /// The data directory was refused: fine where it was damaged, a violation elsewhere.
+    /// The replica exited with a fatal error. This is acceptable only after a disk fault.
+    #[error("the process exited: {0}")]
+    Fatal(#[from] Fatal),
+    /// The data directory could not be opened. This is acceptable only after a disk fault.
+    #[error("cannot open the data directory: {0}")]
     Refused(replica::open::Error),
-    /// Something that must never happen.
+    /// A check failed. This is never acceptable.
+    #[error("{0}")]
     Violation(String),
 }
 
-impl std::fmt::Display for Stop {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Stop::Fatal(fatal) => write!(f, "the process ended: {fatal}"),
-            Stop::Refused(error) => write!(f, "the data directory was refused: {error}"),
-            Stop::Violation(what) => f.write_str(what),
-        }
-    }
-}
-
-impl From<Fatal> for Stop {
-    fn from(fatal: Fatal) -> Stop {
-        Stop::Fatal(fatal)
-    }
-}
-
-/// Something that happens at a time.
+/// An entry in the event queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
-    /// Inside a process: nothing happens if it is gone.
+    /// An event inside a process. It is dropped if the process has exited.
     Process(Life, Inside),
-    /// A client begins its next call.
+    /// The client with this index starts its next call.
     Client(usize),
-    /// A client has waited for this call for long enough.
+    /// The timeout of a call expires. The fields are the client and the call.
     Impatience(usize, usize),
-    /// A message arrives.
+    /// The message with this delivery number arrives.
     Mail(u64),
 }
 
-/// A process: which node, and which of its lives.
+/// Identifies a process by its node and by the number of times that the node has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Life {
     node: usize,
     nth: u64,
 }
 
-/// What happens inside a process.
+/// An event inside a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Inside {
     /// A disk operation completes.
     Disk(Token),
-    /// The replica is called although nothing came in: it had more to do than fits a turn.
+    /// The replica continues with work that did not fit into its last iteration.
     Turn,
-    /// The replica asked to be called.
+    /// The replica's timer fires.
     Timer,
-    /// A read goes on with its next slice.
+    /// The read with this call ID continues with a new budget.
     Slice(u64),
-    /// The member's other core has a turn.
+    /// The frontend thread runs one iteration.
     Elsewhere,
 }
 
-/// A running process.
+/// The in-memory state of a running server process.
 struct Member {
     replica: Replica,
     serving: Serving,
-    /// None if another core serves them.
+    /// The watch streams, or `None` if the frontend thread serves them.
     watches: Option<watching::Serving>,
     elsewhere: Option<Elsewhere>,
     job: Option<CheckpointJob>,
-    /// Which client waits for which call.
+    /// For each client, the call that it is waiting for on this process.
     clients: Vec<Option<usize>>,
-    /// Calls under way that nobody waits for any more.
+    /// Calls that are still in flight although their clients have timed out.
     left: BTreeSet<usize>,
-    /// A turn is scheduled.
+    /// Whether a `ProcessEvent::Iteration` is in the queue.
     turning: bool,
-    /// When the timer is scheduled.
+    /// The time for which the timer is scheduled.
     timer: Option<Instant>,
 }
 
-/// A machine: its disk outlives the processes.
+/// A simulated machine. Its disk and its watch clients outlive its processes.
 struct Node {
     id: u64,
     disk: MemDisk,
     clock: Clock,
     watching: Watching,
     member: Option<Member>,
-    /// Processes so far.
+    /// The number of processes that have started on this node.
     lives: u64,
-    /// It is among the founders; others join.
+    /// Whether the node is an initial member of the cluster. Other nodes join later.
     founds: bool,
-    /// It never runs again.
+    /// Whether the node has been taken out of service permanently.
     gone: bool,
-    /// It does not run until then, and then goes on as if nothing had been.
+    /// Until this time the node's events are postponed. The process then continues without noticing the
+    /// pause.
     paused_until: Duration,
     trouble: disks::Trouble,
-    /// The last new name, if the seeded bug keeps its directory from being synced.
+    /// The last create or rename, which a power cut undoes. Only the seeded bug `SkipDirectorySync` sets it.
     unsynced_name: Option<Op>,
 }
 
@@ -178,62 +166,65 @@ impl Node {
     }
 }
 
-/// A run.
+/// The complete state of one simulation run: nodes, network, clients, checkers and the event queue.
 pub struct World {
     nodes: Vec<Node>,
-    /// How members come and go.
+    /// The settings and the record of membership changes.
     pub coming: members::Coming,
-    /// Where something happens now.
+    /// The index of the selected node.
     at: usize,
-    /// What is between the nodes.
+    /// The network between the nodes.
     pub network: Network,
-    /// What consensus must never do.
+    /// Checks Raft's safety invariants.
     pub consensus: Consensus,
-    /// What the members leave of compactions.
+    /// Checks that members compute the same compaction hashes.
     pub hashes: Hashes,
     loyalty: Loyalty,
     sights: coverage_probes::Sights,
-    /// Who watches.
+    /// Checks the replies to clients against the stored history.
     pub judge: Judge,
-    /// What happened.
+    /// The trace of the run.
     pub trace: Trace,
-    /// The run's own randomness.
+    /// The main random number generator. Changing the order of its draws changes the run of every seed.
     pub pcg: Pcg,
-    /// That of members' other cores.
+    /// A separate generator for the scheduling of frontend threads.
     elsewhere: Pcg,
     administrator: Administrator,
-    /// Numbers of the disk operations that write blocks of the log.
+    /// The numbers of the disk operations that wrote WAL blocks.
     pub blocks: Vec<u64>,
     settings: Settings,
     workload: Workload,
+    /// The `Instant` that corresponds to a clock reading of zero.
     origin: Instant,
     now: Duration,
+    /// Pending events, ordered by simulated time and then by the order in which they were scheduled.
     events: BinaryHeap<Reverse<(Duration, u64, Event)>>,
     scheduled: u64,
-    /// Calls the clients may still begin.
+    /// The number of calls that clients may still start.
     calls_left: u64,
-    /// What clients will ask again, by client, and whom not.
+    /// For each client that will retry: the node to avoid, and the request to send again.
     again: BTreeMap<usize, (usize, Request)>,
-    /// The operation with this number, once it is submitted.
+    /// The number of the disk operation given to [`World::inject`], and the operation once it is submitted.
     watched: Option<(u64, Option<Op>)>,
-    /// Disk images at which something could have happened, for those who ask.
+    /// Copies of the disk at each disk event, if [`World::record_disk_images`] has enabled them.
     probes: Option<Vec<MemDisk>>,
 }
 
 impl World {
-    /// An empty disk, and no process yet.
+    /// Creates a single node with an empty disk and settings drawn from `seed`. No process is running yet.
     pub fn new(seed: u64) -> World {
         let mut pcg = Pcg::new(seed);
         let settings = Settings::new(&mut pcg);
         World::with(settings, seed, MemDisk::new(), Judge::default())
     }
 
-    /// A run that goes on with what another left.
+    /// Creates a single node with an existing `disk`. `checker` must hold the calls that produced its
+    /// contents.
     pub fn with(settings: Settings, seed: u64, disk: MemDisk, judge: Judge) -> World {
         World::of_nodes(settings, seed, vec![(disk, Clock::default())], judge)
     }
 
-    /// A run of several members, each with a clock of its own.
+    /// Creates one node for each disk and clock in `nodes`. No process is running yet.
     pub fn of_nodes(settings: Settings, seed: u64, nodes: Vec<(MemDisk, Clock)>, judge: Judge) -> World {
         let mut pcg = Pcg::new(seed ^ 0x5eed);
         let workload = Workload::new(&mut pcg);
@@ -261,7 +252,7 @@ impl World {
             settings,
             #[allow(
                 clippy::disallowed_methods,
-                reason = "an origin for the simulated clock; only differences count"
+                reason = "the simulated clock needs an origin; only differences from it are used"
             )]
             origin: Instant::now(),
             now,
@@ -274,42 +265,44 @@ impl World {
         }
     }
 
-    /// The same disk and the same judge, in a world of its own where the member is not running.
+    /// Creates an independent single-node world that has `disk` and copies of this world's settings and
+    /// checker. No process is running in it.
     pub fn fork(&self, disk: MemDisk, seed: u64) -> World {
         World::with(self.settings.clone(), seed, disk, self.judge.clone())
     }
 
-    /// How many machines there are.
+    /// Returns the number of nodes, including stopped and decommissioned ones.
     pub fn nodes(&self) -> usize {
         self.nodes.len()
     }
 
-    /// From here on everything concerns this node, until an event concerns another.
+    /// Selects the node that later calls act on, until an event selects another one.
     pub fn stand_at(&mut self, node: usize) {
         self.at = node;
     }
 
-    /// The disk.
+    /// Returns the disk of the selected node.
     pub fn disk(&self) -> &MemDisk {
         &self.nodes[self.at].disk
     }
 
-    /// The disk.
+    /// Returns the disk of the selected node, for example to inject a fault.
     pub fn disk_mut(&mut self) -> &mut MemDisk {
         &mut self.nodes[self.at].disk
     }
 
-    /// What shapes the run.
+    /// Returns the settings of the run.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// What shapes the processes to come.
+    /// Returns the settings for modification. Changes to the replica configuration apply to processes that
+    /// start later.
     pub fn settings_mut(&mut self) -> &mut Settings {
         &mut self.settings
     }
 
-    /// The time by the node's own clock.
+    /// Returns the current time on the selected node's clock.
     fn now(&self) -> Instant {
         self.origin + self.nodes[self.at].clock.show(self.now)
     }
@@ -324,19 +317,29 @@ impl World {
         self.schedule(after, Event::Process(life, inside));
     }
 
-    /// Opens the data directory.
+    /// Starts a process on the selected node by opening its data directory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RunError::Open`] if recovery fails, or another error if the first iteration or its checks
+    /// fail.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a process is already running on the node.
     pub fn open(&mut self) -> Result<(), Stop> {
-        assert!(!self.is_running(), "one process at a time");
+        assert!(!self.is_running(), "a process is already running on this node");
         let mut config = self.settings.replica();
         self.introduce(&mut config);
         let node = &self.nodes[self.at];
         config.raft = raft::Config { id: MemberId(node.id), seed: node.id + node.lives, ..config.raft };
-        // Never the same, and ids that follow one do not reach the next.
+        // Request IDs count up from the nonce. A random value keeps the IDs of different processes apart.
         let nonce = self.pcg.next_u64() >> 1;
         let now = self.now();
         let opened = replica::open::open(config, self.disk_mut(), None, nonce, now).map_err(Stop::Refused)?;
         if let Some(error) = opened.discarded {
-            // A server asks for the state again; here it is a mistake of ours.
+            // A real server would request the snapshot again. In the simulator a discarded snapshot indicates
+            // a bug.
             return Err(Stop::Refused(replica::open::Error::Transfer(error)));
         }
         self.trace.note(format_args!("open: {} replayed, {:?}\n", opened.replayed, opened.warnings));
@@ -346,7 +349,7 @@ impl World {
         let node = &mut self.nodes[self.at];
         node.lives += 1;
         let (watches, elsewhere) = if serves_elsewhere {
-            let mut outpost = replica.add_outpost()?.expect("nothing is being applied yet");
+            let mut outpost = replica.add_outpost()?.expect("a new replica has no apply in progress");
             let watches = node.watching.serve(now, &outpost.visit());
             (None, Some(Elsewhere::new(outpost, watches)))
         } else {
@@ -364,7 +367,7 @@ impl World {
             timer: None,
         });
         let World { consensus, nodes, at, .. } = self;
-        let raft = nodes[*at].member.as_ref().expect("just opened").replica.raft();
+        let raft = nodes[*at].member.as_ref().expect("the process was just started").replica.raft();
         consensus.opened(*at, raft).map_err(Stop::Violation)?;
         self.loyalty.opened(self.at);
         self.look_at_opened();
@@ -372,20 +375,24 @@ impl World {
         self.pump()
     }
 
-    /// Whether a process runs on the node.
+    /// Returns whether a process is running on the selected node.
     pub fn is_running(&self) -> bool {
         self.nodes[self.at].member.is_some()
     }
 
-    /// The next event; false if there is none. What a sick disk ends is not an error.
+    /// Processes the next event. Returns `false` if the queue is empty.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation, or a replica error that no injected disk fault of a cluster member explains.
     pub fn step(&mut self) -> Result<bool, Stop> {
         self.advance().or_else(|stop| self.excuse(stop).map(|()| true))
     }
 
     fn advance(&mut self) -> Result<bool, Stop> {
-        let Some(Reverse((at, _, event))) = self.events.pop() else { return Ok(false) };
-        self.now = at;
-        self.judge.now = at;
+        let Some(Reverse((time, _, event))) = self.events.pop() else { return Ok(false) };
+        self.now = time;
+        self.judge.now = time;
         match event {
             Event::Process(life, inside) => {
                 self.at = life.node;
@@ -424,12 +431,12 @@ impl World {
         Ok(true)
     }
 
-    /// The node stands still, and the event with it.
+    /// Postpones `event` if the selected node is paused, and returns whether it did.
     fn is_put_off(&mut self, event: Event) -> bool {
         self.waits_until(self.nodes[self.at].paused_until, event)
     }
 
-    /// The disk does, and what it would have done by now with it.
+    /// Postpones `event` if the selected node's disk is stalled, and returns whether it did.
     fn is_stalled(&mut self, event: Event) -> bool {
         self.waits_until(self.nodes[self.at].trouble.stalls_until, event)
     }
@@ -450,23 +457,39 @@ impl World {
         Ok(())
     }
 
-    /// Events until all calls are ended.
+    /// Processes events until all calls have been started and have ended.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`World::run_until`].
     pub fn run_until_quiet(&mut self) -> Result<(), Stop> {
         self.run_until(World::is_quiet)
     }
 
-    /// Events until all calls are ended, or for so long: on a full disk a renewal may wait for a revocation that finds no
-    /// room in the log.
+    /// Processes events until all calls have ended, or for at most `time`.
+    ///
+    /// The limit is needed on a full disk, where a renewal may wait indefinitely for a revocation that cannot
+    /// be written to the WAL.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`World::run_until`].
     pub fn run_until_quiet_or(&mut self, time: Duration) -> Result<(), Stop> {
         let until = self.now + time;
         self.run_until(|world| world.is_quiet() || world.now >= until)
     }
 
-    /// Events until something holds.
+    /// Processes events until `is_done` returns true.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`World::step`], or a violation if the event queue becomes empty first.
     pub fn run_until(&mut self, is_done: impl Fn(&World) -> bool) -> Result<(), Stop> {
         while !is_done(self) {
             if !self.step()? {
-                return Err(Stop::Violation("nothing is under way and calls wait".into()));
+                return Err(Stop::Violation(
+                    "the event queue is empty, but the awaited condition does not hold".into(),
+                ));
             }
         }
         Ok(())
@@ -476,7 +499,11 @@ impl World {
         self.nodes[self.at].member.as_mut().expect("the process runs")
     }
 
-    /// The running replica.
+    /// Returns the replica of the selected node.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no process is running on the node.
     pub fn replica(&self) -> &Replica {
         &self.nodes[self.at].member.as_ref().expect("the process runs").replica
     }
@@ -485,7 +512,7 @@ impl World {
         let now = self.now();
         let member = self.member();
         if member.timer.take().is_some_and(|timer| timer > now) {
-            // An earlier one was scheduled meanwhile; this is the later.
+            // An earlier timer was scheduled in the meantime and has replaced this one.
             return;
         }
         let next = member.replica.handle_timeout(now);
@@ -493,10 +520,13 @@ impl World {
         self.schedule_inside(after.max(Duration::from_micros(1)), Inside::Timer);
     }
 
-    /// Everything the replica wants after an input.
+    /// Runs one event-loop iteration of the selected node after it has received an input.
+    ///
+    /// This advances the replica and the watchers, starts disk work, dispatches the replica's events and
+    /// sends its messages. It then checks the invariants that must hold after every event.
     fn pump(&mut self) -> Result<(), Stop> {
         let now = self.now();
-        // The judge reads everything that is new since it looked last.
+        // Pin the last verified revision, so that no record is reclaimed before a dump has contained it.
         let judged = Revision(self.judge.model().revision());
         let member = self.member();
         let watched = member.watches.as_mut().and_then(|watches| watches.oldest(now));
@@ -510,7 +540,7 @@ impl World {
         if let Some(watches) = watches {
             watching.turn(now, watches, replica)?.map_err(Stop::Violation)?;
         } else {
-            // It hears of every publication, as if it had asked for that.
+            // Wake the frontend thread after every iteration, as if it had subscribed to all publications.
             self.wake_elsewhere();
         }
         self.start_work()?;
@@ -531,7 +561,7 @@ impl World {
                 self.on_served(call, served);
             }
         }
-        // What events asked for.
+        // Handling the events may have requested more work.
         self.start_work()?;
         self.post()?;
         let World { consensus, hashes, nodes, at, .. } = self;
@@ -546,7 +576,7 @@ impl World {
         self.look();
         if self.replica().wants_reopening() {
             self.nodes[self.at].disk.kill(&mut self.pcg);
-            self.die("is opened again");
+            self.die("restarts to install a snapshot");
             self.judge.tally.installed += 1;
             return self.open();
         }
@@ -562,12 +592,12 @@ impl World {
             match work {
                 Work::Disk(token, op) => self.submit(token, op),
                 Work::Checkpoint(job) => {
-                    assert!(self.member().job.is_none(), "one checkpoint at a time");
+                    assert!(self.member().job.is_none(), "a checkpoint is already in progress");
                     self.member().job = Some(job);
                     self.advance_job();
                 }
                 Work::Prefault(prefault) => {
-                    let done = prefault.run().expect("memory for the simulation");
+                    let done = prefault.run().expect("the host has enough memory for the simulation");
                     self.member().replica.on_prefaulted(done);
                 }
                 Work::Populate(populate) => {
@@ -597,13 +627,13 @@ impl World {
         self.probe();
     }
 
-    /// Lets `fault` happen to the operation with this number, and remembers which one that is.
+    /// Injects `fault` into the selected node's disk operation with the number `operation`.
     pub fn inject(&mut self, operation: u64, fault: Fault) {
         self.disk_mut().inject(operation, fault);
         self.watched = Some((operation, None));
     }
 
-    /// The operation of [`World::inject`], if the process came as far as that.
+    /// Returns the operation that [`World::inject`] targeted, if the running process has submitted it.
     pub fn injected(&self) -> Option<&Op> {
         self.watched.as_ref().and_then(|(_, op)| op.as_ref())
     }
@@ -614,19 +644,20 @@ impl World {
         }
     }
 
-    /// Keeps an image of the disk at each of its events from now on; see [`World::take_probes`].
+    /// Starts keeping a copy of the disk whenever an operation is submitted or completed. See
+    /// [`World::take_disk_images`].
     pub fn probe_disk(&mut self) {
         self.probes = Some(Vec::new());
     }
 
-    /// The images of the disk since the last call.
+    /// Returns the copies of the disk that were made since the last call.
     pub fn take_probes(&mut self) -> Vec<MemDisk> {
         self.probes.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     fn complete(&mut self, token: Token) -> Result<(), Stop> {
         let Some(nth) = self.disk().in_flight().iter().position(|op| op.token == token) else {
-            // It belonged to a process that is gone.
+            // The operation belonged to a process that has exited.
             return Ok(());
         };
         let op = self.disk().in_flight()[nth].op.clone();
@@ -641,7 +672,7 @@ impl World {
         if token.owner != Owner::Checkpoint {
             return Ok(self.member().replica.on_disk(token, outcome)?);
         }
-        let mut job = self.member().job.take().expect("a checkpoint is under way");
+        let mut job = self.member().job.take().expect("a checkpoint is in progress");
         if let Err(error) = job.checkpoint.on_completed(token, outcome) {
             return Ok(self.member().replica.on_checkpoint(job, Err(error))?);
         }
@@ -657,13 +688,15 @@ impl World {
         Ok(())
     }
 
-    /// The checkpoint's next operations.
+    /// Submits the disk operations that the current checkpoint has ready.
     fn advance_job(&mut self) {
         while let Some((token, op)) = self.member().job.as_mut().and_then(|job| job.checkpoint.poll()) {
             self.submit(token, op);
         }
     }
 
+    /// Discards the selected node's process and notifies the checkers and clients. `how` is written to the
+    /// trace.
     fn die(&mut self, how: &str) {
         self.trace.note(format_args!("{} node {} {how}\n", self.now.as_micros(), self.at));
         self.look_at_death(how == "power cut");
@@ -676,7 +709,7 @@ impl World {
             self.calls_left = 0;
             return;
         }
-        // Whoever waited turns to another member.
+        // Clients that were waiting for this process continue on other members.
         let waited = member.iter().flat_map(|member| &member.clients).enumerate();
         let waited: Vec<_> = waited.filter_map(|(client, call)| Some((client, (*call)?))).collect();
         for (client, call) in waited {
@@ -685,11 +718,11 @@ impl World {
         }
     }
 
-    /// The power fails: any part of what was not stable may be gone.
+    /// Cuts the power of the selected node. Any part of the data that was not durable may be lost.
     pub fn cut_power(&mut self) {
         let Node { disk, unsynced_name, .. } = &mut self.nodes[self.at];
         disk.crash(&mut self.pcg);
-        // A driver that does not sync the directory loses the newest name.
+        // Without a directory sync, the most recent create or rename is lost.
         match unsynced_name.take() {
             Some(Op::Create { file, .. }) => drop(disk.run(Op::Remove { file })),
             Some(Op::Rename { from, to }) => drop(disk.run(Op::Rename { from: to, to: from })),
@@ -698,23 +731,31 @@ impl World {
         self.die("power cut");
     }
 
-    /// The process dies and the machine does not.
+    /// Kills the process on the selected node. The machine keeps running, so completed writes are not lost.
     pub fn kill(&mut self) {
         self.nodes[self.at].disk.kill(&mut self.pcg);
         self.die("kill");
     }
 
-    /// Stops in good order.
+    /// Waits for all calls to end and then shuts the selected node's process down gracefully.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`World::step`], or a violation if the shutdown does not complete.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no process is running on the node.
     pub fn stop(&mut self) -> Result<(), Stop> {
         self.run_until_quiet()?;
         self.member().replica.stop();
         self.pump()?;
         while !self.replica().is_stopped() {
             if !self.step()? {
-                return Err(Stop::Violation("the stop does not come to its end".into()));
+                return Err(Stop::Violation("the graceful shutdown did not complete".into()));
             }
         }
-        // Somebody who waits no more may have had something read.
+        // A read may still be in flight for a caller that no longer needs it.
         let Node { disk, .. } = &mut self.nodes[self.at];
         if !disk.in_flight().is_empty() {
             disk.kill(&mut self.pcg);

@@ -1,17 +1,15 @@
-//! kv.md sections 9 and 10: the quota and the alarms.
+//! Cases for the storage quota and for alarms (rows `kv/9` and `kv/10`).
 
 use crate::harness::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::harness::proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, StatusRequest};
 
 use super::super::build::{compact, del, del_range, get, op, put, txn};
-use super::super::call::{OWN_ID, Outcome};
+use super::super::call::OWN_ID;
 use super::http::sort_lines;
 use super::{Case, DATA_LOSS, EXHAUSTED, INVALID};
 
 const FULL: &str = "etcdserver: mvcc: database space exceeded";
 const CORRUPT: &str = "etcdserver: corrupt cluster";
-/// Far more than a quota of 1 MB needs with etcd's slow sampling.
-const FILL_MAX: usize = 400;
 
 pub const CASES: &[Case] = &[
     Case {
@@ -68,7 +66,7 @@ pub const CASES: &[Case] = &[
             p.fails(put("", ""), INVALID, "etcdserver: key is not provided");
             p.succeeds(get("corrupt"));
             p.succeeds(txn([], [op(get("corrupt"))], []));
-            // With two alarms etcd names either one.
+            // With two active alarms, etcd's health response may name either one.
             p.succeeds(alarm(AlarmAction::Deactivate, OWN_ID, AlarmType::Nospace));
             let _ = p.http("GET", "/health");
             let _ = p.http_with("GET", "/readyz", &[], sort_lines);
@@ -95,15 +93,24 @@ pub const CASES: &[Case] = &[
     },
 ];
 
-/// Cases on a small quota. Sizes differ between servers, so how many writes fit is each one's own business.
+/// Cases for servers with a 1 MB quota. The servers measure their size differently, so they accept different
+/// numbers of writes, and later revisions cannot be compared.
 pub const QUOTA: &[Case] = &[Case {
     rows: &["kv/9/over-quota", "kv/9/life-cycle", "kv/9/delete-when-full", "errors/9/quota-before-shape"],
     run: |p| {
         p.succeeds(get("x"));
-        p.repeat_until(put("quota/fill", vec![b'v'; 20_000]), FILL_MAX, |outcome| {
-            matches!(outcome, Outcome::Error(status) if status.code == EXHAUSTED && status.message == FULL)
-        });
+        p.wait_until(put("quota/fill", vec![b'v'; 20_000]), |outcome| outcome.is_error(EXHAUSTED, FULL));
         p.fails(put("quota/more", "1"), EXHAUSTED, FULL);
+        // The quota check precedes validation, but only if even an empty put exceeds the quota. The large put
+        // may have been rejected just below the quota, so fill the remaining space with small values.
+        p.retry("fill the remaining space", |send| {
+            let is_full = send(put("", "").into()).is_error(EXHAUSTED, FULL);
+            if !is_full {
+                send(alarm(AlarmAction::Deactivate, OWN_ID, AlarmType::Nospace).into());
+                send(put("quota/fill", vec![b'v'; 200]).into());
+            }
+            is_full
+        });
         p.fails(put("", ""), EXHAUSTED, FULL);
         p.fails(txn([], [op(put("quota/more", "1"))], []), EXHAUSTED, FULL);
         p.succeeds_loosely(alarm(AlarmAction::Get, 0, AlarmType::None));

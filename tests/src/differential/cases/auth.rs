@@ -1,5 +1,7 @@
-//! auth.md. The first cases prepare what the later ones use: `root`, and `ann`, who may read `a` to `c`, write `b` and do
-//! everything from `x` on.
+//! Cases for users, roles, tokens and permissions (rows `auth`).
+//!
+//! The first cases create the users that the later ones need: `root`, and `ann`, who may read the keys in
+//! `[a, c)`, write `b`, and read and write all keys from `x` on.
 
 use crate::harness::proto::authpb::permission::Type;
 use crate::harness::proto::authpb::{Permission, UserAddOptions};
@@ -122,7 +124,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(log_in("bob", ""));
             p.fails(AuthStatusRequest {}, INVALID, NOBODY);
             p.fails(AuthEnableRequest {}, INVALID, NOBODY);
-            p.speak_as(Some("stranger"));
+            p.speak_as(Some("never-authenticated"));
             p.fails(get("b"), UNAUTHENTICATED, BAD_TOKEN);
             p.fails(put("b", "1"), UNAUTHENTICATED, BAD_TOKEN);
             p.succeeds(log_in("root", "secret"));
@@ -169,7 +171,8 @@ pub const CASES: &[Case] = &[
     },
 ];
 
-/// Asks for a bit of everything as somebody.
+/// Makes a sample of calls from the KV, lease, maintenance, cluster, auth and health services as `user`, to
+/// compare which of them are permitted.
 fn rights(p: &mut Pair, user: Option<&str>) {
     p.speak_as(user);
     p.call(get("a"));

@@ -1,11 +1,12 @@
-//! kv.md section 7: compaction.
+//! Cases for compaction (rows `kv/7`).
 
 use crate::harness::proto::etcdserverpb::{CompactionRequest, RangeRequest};
 
 use super::super::build::{compact, del, get, op, put, range, txn};
 use super::{COMPACTED, Case, FUTURE, OUT_OF_RANGE};
 
-/// Cases that need a store that was never compacted; each but the first leaves it so.
+/// Cases that start from a store that has never been compacted. Their order matters: the first leaves the
+/// store uncompacted, and the second compacts it at revision 0.
 pub const FRESH: &[Case] = &[
     Case {
         rows: &["kv/7/negative", "kv/6/range-rev-negative"],

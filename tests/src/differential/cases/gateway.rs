@@ -1,4 +1,4 @@
-//! http.md section 4: the JSON gateway.
+//! Cases for the JSON gateway (rows `http/4`).
 
 use serde_json::Value;
 
@@ -42,7 +42,13 @@ pub const CASES: &[Case] = &[
                 ("kv", "{}"),
             ];
             for (path, body) in calls {
-                let _ = p.post(&format!("/v3/{path}"), &[], body, named);
+                let ignore_ttl = path.ends_with("timetolive") && !p.checks_timing();
+                let _ = p.post(&format!("/v3/{path}"), &[], body, |answer| {
+                    named(answer);
+                    if ignore_ttl {
+                        mask_remaining_ttl(answer);
+                    }
+                });
             }
             let _ = p.post("/v3beta/kv/range", &[], r#"{"key":"YQ=="}"#, named);
             let _ = p.post("/v3alpha/kv/range", &[], "{}", named);
@@ -82,7 +88,8 @@ pub const CASES: &[Case] = &[
     },
 ];
 
-/// Spaces and what each server chooses for itself do not count, neither do the words for what cannot be read.
+/// Removes the parts of a JSON response that may differ: whitespace, the cluster ID, member ID and term, and
+/// the wording of parse errors.
 fn named(answer: &mut HttpAnswer) {
     let lines = answer.body.lines().map(|line| {
         let Ok(mut value) = serde_json::from_str::<Value>(line) else { return line.to_owned() };
@@ -90,6 +97,16 @@ fn named(answer: &mut HttpAnswer) {
         value.to_string()
     });
     answer.body = lines.collect::<Vec<_>>().join("\n");
+}
+
+/// Replaces a positive remaining TTL, whose value depends on how quickly the calls were made.
+fn mask_remaining_ttl(answer: &mut HttpAnswer) {
+    if let Ok(mut value) = serde_json::from_str::<Value>(&answer.body)
+        && value["TTL"].as_str().is_some_and(|ttl| ttl.parse::<i64>().is_ok_and(|ttl| ttl > 0))
+    {
+        value["TTL"] = Value::String("N".into());
+        answer.body = value.to_string();
+    }
 }
 
 fn mask(value: &mut Value) {
@@ -103,7 +120,7 @@ fn mask(value: &mut Value) {
         && !text.starts_with("etcdserver")
         && !["Not Found", "Method Not Allowed"].contains(&text.as_str())
     {
-        *text = "cannot be read".into();
+        *text = "parse error".into();
     }
     fields.values_mut().for_each(mask);
 }

@@ -1,4 +1,4 @@
-//! kv.md section 12: HashKV. The cases stand in order: each hash is of everything that was written before.
+//! Cases for `HashKV` (rows `kv/12`). Their order matters, because each hash covers all earlier writes.
 
 use crate::harness::proto::etcdserverpb::CompactionRequest;
 
@@ -6,12 +6,13 @@ use super::super::build::{del, del_range, hash_kv, op, put, txn};
 use super::super::pair::Pair;
 use super::{COMPACTED, Case, FUTURE, OUT_OF_RANGE};
 
-/// Answers when the compaction is done, and has left its hash.
+/// Returns a compaction request whose response is sent only after the compaction has finished and its hash
+/// has been stored.
 fn physical(revision: i64) -> CompactionRequest {
     CompactionRequest { revision, physical: true }
 }
 
-/// Every revision from the last compaction on, and some more.
+/// Compares the hashes at all revisions from `from - 1` to one past the current revision, and at revision 0.
 fn all(p: &mut Pair, from: i64) {
     for revision in from - 1..=p.revision() + 1 {
         p.call(hash_kv(revision));
@@ -57,7 +58,7 @@ pub const CASES: &[Case] = &[
             all(p, now - 7);
             p.succeeds(physical(now - 3));
             p.succeeds(physical(now));
-            // The hashes of compactions are known even where nothing can be read any more.
+            // The hash stored by a compaction stays available after its revision has become unreadable.
             for revision in [now - 7, now - 5, now - 3, now] {
                 p.call(hash_kv(revision));
             }

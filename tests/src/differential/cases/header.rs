@@ -1,4 +1,4 @@
-//! kv.md section 11: which response carries which header, and the shape of the maintenance answers.
+//! Cases for response headers and for the fields of maintenance responses (rows `kv/11`).
 
 use crate::harness::proto::etcdserverpb::{DefragmentRequest, MemberListRequest, StatusRequest};
 

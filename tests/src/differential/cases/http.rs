@@ -1,4 +1,5 @@
-//! http.md section 2: the HTTP/1.1 paths beside gRPC on the client port, without the JSON gateway.
+//! Cases for the HTTP/1.1 endpoints on the client port, other than the JSON gateway (rows `http/1`,
+//! `http/2`).
 
 use super::super::http1::HttpAnswer;
 use super::Case;
@@ -9,7 +10,7 @@ pub const CASES: &[Case] = &[
         run: |p| {
             let answer = p.http_with("GET", "/version", &[], canonical_json);
             let fits = answer.is_ok_and(|answer| answer.status.ends_with("200 OK"));
-            p.expect(fits, "/version answers 200");
+            p.expect(fits, "/version returns 200");
             let _ = p.http_with("GET", "/version?x=1", &[], canonical_json);
             for method in ["POST", "PUT", "DELETE", "HEAD"] {
                 let _ = p.http_with(method, "/version", &[], |answer| {
@@ -112,7 +113,7 @@ pub const CASES: &[Case] = &[
     },
 ];
 
-/// With two hosts that may be asked for.
+/// Cases for servers whose `--host-whitelist` names two hosts.
 pub const HOSTS: &[Case] = &[Case {
     rows: &["http/2/host-whitelist"],
     run: |p| {
@@ -129,18 +130,18 @@ pub const HOSTS: &[Case] = &[Case {
         }
         let refused = p.http_with("GET", "/health", &[("Host", "three.host")], |_| {});
         let fits = refused.is_ok_and(|answer| answer.status.starts_with("HTTP/1.1 421"));
-        p.expect(fits, "another host is refused");
+        p.expect(fits, "a host outside the whitelist is rejected with status 421");
     },
 }];
 
-/// Spacing in JSON varies from build to build on purpose.
+/// Reformats a JSON body, because etcd's whitespace deliberately varies between builds.
 fn canonical_json(answer: &mut HttpAnswer) {
     if let Ok(value) = serde_json::from_str::<serde_json::Value>(&answer.body) {
         answer.body = value.to_string();
     }
 }
 
-/// The order of the checks is random in etcd.
+/// Sorts the lines of the body, because etcd lists its health checks in random order.
 pub fn sort_lines(answer: &mut HttpAnswer) {
     let mut lines = answer.body.split_inclusive('\n').collect::<Vec<_>>();
     lines.sort_unstable();

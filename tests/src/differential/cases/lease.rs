@@ -1,4 +1,4 @@
-//! lease.md, errors.md section 2, and what kv.md says of leases.
+//! Cases for leases and the keys attached to them (rows `lease` and `errors/2`).
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -48,10 +48,7 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["lease/1/ttl-bounds", "lease/1/least-ttl", "errors/2/too-large"],
         run: |p| {
-            for ttl in [0, -1, i64::MIN, 1, 2, 3, 9_000_000_000] {
-                p.succeeds(grant(31, ttl));
-                p.succeeds(revoke(31));
-            }
+            grant_and_revoke(p, &[0, -1, i64::MIN, 1, 2, 3, 9_000_000_000]);
             for ttl in [9_000_000_001, i64::MAX] {
                 p.fails(grant(31, ttl), OUT_OF_RANGE, "etcdserver: too large lease TTL");
             }
@@ -125,7 +122,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(keep_alive(0));
             p.succeeds(put("keep-alive", "1"));
             let outcome = p.raw(&stream(&[71, 72, 71, -5, 71]));
-            p.expect(outcome.is_ok(), "five answers and a status");
+            p.expect(outcome.is_ok(), "a stream of five keep-alive requests completes");
             let _ = p.raw(&stream(&[]));
             let _ = p.raw(&stream(&[71]).with_body(frame_message(b"\x08", false)));
             p.succeeds(revoke(71));
@@ -133,17 +130,18 @@ pub const CASES: &[Case] = &[
         },
     },
     Case {
-        rows: &["lease/4/renews", "lease/7/expiry", "lease/7/one-revision"],
+        rows: &["lease/7/expiry", "lease/7/one-revision"],
         run: |p| {
-            p.succeeds(grant(81, 3));
-            p.succeeds(attach("expiry/b", 81));
-            p.succeeds(attach("expiry/a", 81));
-            sleep(Duration::from_millis(2000));
-            p.succeeds(keep_alive(81));
-            sleep(Duration::from_millis(2000));
-            p.succeeds(left(81, true));
-            p.succeeds(range("expiry/", "expiry0"));
-            sleep(Duration::from_millis(2600));
+            // The lease may expire before the keys are attached. Nothing is written then, so try again.
+            p.retry("attach two keys to a short lease", |send| {
+                send(grant(81, 2).into());
+                let attach_both = txn([], [op(attach("expiry/b", 81)), op(attach("expiry/a", 81))], []);
+                send(attach_both.into()).reply().is_some()
+            });
+            p.wait_until(
+                range("expiry/", "expiry0"),
+                |outcome| matches!(outcome.reply(), Some(Reply::Range(response)) if response.count == 0),
+            );
             p.succeeds(left(81, true));
             p.succeeds(keep_alive(81));
             p.succeeds(range("expiry/", "expiry0"));
@@ -158,9 +156,10 @@ pub const CASES: &[Case] = &[
             p.succeeds(attach("left/a", 91));
             p.succeeds(left(91, false));
             let outcome = p.succeeds(left(91, true));
-            let truncated = matches!(&outcome, Outcome::Reply { reply, .. }
-                if matches!(&**reply, Reply::LeaseTimeToLive(r) if r.ttl == 49 && r.granted_ttl == 50));
-            p.expect(truncated, "seconds left are truncated");
+            if p.checks_timing() {
+                let truncated = matches!(outcome.reply(), Some(Reply::LeaseTimeToLive(r)) if r.ttl == 49 && r.granted_ttl == 50);
+                p.expect(truncated, "the remaining TTL is rounded down to whole seconds");
+            }
             p.succeeds(left(92, true));
             p.succeeds(left(0, false));
             p.succeeds(revoke(91));
@@ -177,7 +176,8 @@ pub const CASES: &[Case] = &[
             sleep(Duration::from_millis(1200));
             p.restart();
             p.succeeds(get("restart/a"));
-            // The full time and an election timeout, less what has passed since the restart.
+            // After a restart, the remaining TTL is the granted TTL plus an election timeout, minus the time
+            // since the restart. The servers restart at different times, so the values are not compared.
             for loosely in [left(101, true), left(101, false)] {
                 p.succeeds_loosely(loosely);
             }
@@ -224,14 +224,34 @@ pub const CASES: &[Case] = &[
     },
 ];
 
-/// A store that is full by its size.
+/// Cases that check when a renewed lease expires. Each call must complete within a fraction of a second.
+pub const RENEWAL: &[Case] = &[Case {
+    rows: &["lease/4/renews", "lease/7/expiry", "lease/7/one-revision"],
+    run: |p| {
+        p.succeeds(grant(81, 3));
+        p.succeeds(attach("expiry/b", 81));
+        p.succeeds(attach("expiry/a", 81));
+        sleep(Duration::from_millis(2000));
+        p.succeeds(keep_alive(81));
+        sleep(Duration::from_millis(2000));
+        p.succeeds(left(81, true));
+        p.succeeds(range("expiry/", "expiry0"));
+        sleep(Duration::from_millis(2600));
+        p.succeeds(left(81, true));
+        p.succeeds(keep_alive(81));
+        p.succeeds(range("expiry/", "expiry0"));
+        p.succeeds(put("expiry/after", "1"));
+        p.fails(revoke(81), NOT_FOUND, MISSING);
+    },
+}];
+
+/// Cases that fill the store up to its quota.
 pub const QUOTA: &[Case] = &[Case {
     rows: &["lease/1/quota"],
     run: |p| {
-        p.succeeds(grant(1, 100));
-        p.repeat_until(
+        p.succeeds(grant(1, 1000));
+        p.wait_until(
             put("quota/fill", vec![b'v'; 20_000]),
-            400,
             |outcome| matches!(outcome, Outcome::Error(status) if status.code == EXHAUSTED),
         );
         p.fails(grant(2, 100), EXHAUSTED, "etcdserver: mvcc: database space exceeded");
@@ -239,16 +259,22 @@ pub const QUOTA: &[Case] = &[Case {
     },
 }];
 
-/// The least time to live follows the election timeout.
-pub const SLOW: &[Case] = &[Case {
-    rows: &["lease/1/least-ttl-by-election"],
-    run: |p| {
-        for ttl in [1, 7, 8, 9] {
-            p.succeeds(grant(1, ttl));
-            p.succeeds(revoke(1));
+/// Cases for servers with a long election timeout, which raises the minimum TTL.
+pub const SLOW: &[Case] =
+    &[Case { rows: &["lease/1/least-ttl-by-election"], run: |p| grant_and_revoke(p, &[1, 7, 8, 9]) }];
+
+/// Compares the TTL that the servers grant for each of the requested `ttls`, and revokes the leases.
+fn grant_and_revoke(p: &mut Pair, ttls: &[i64]) {
+    for (id, &ttl) in (1000..).zip(ttls) {
+        p.succeeds(grant(id, ttl));
+        if p.checks_timing() {
+            p.succeeds(revoke(id));
+        } else {
+            // On a slow machine, a short lease may already have expired.
+            p.each(revoke(id).into(), |_| Vec::new());
         }
-    },
-}];
+    }
+}
 
 fn grant(id: i64, ttl: i64) -> LeaseGrantRequest {
     LeaseGrantRequest { id, ttl }
@@ -274,13 +300,14 @@ fn alarm(action: AlarmAction, alarm: AlarmType) -> AlarmRequest {
     AlarmRequest { action: action as i32, member_id: OWN_ID, alarm: alarm as i32 }
 }
 
-/// One stream with requests for these leases, which are all there before the first is answered.
+/// Returns a keep-alive stream that sends one request per ID, without waiting for responses in between.
 fn stream(ids: &[i64]) -> Request {
     let messages = ids.iter().map(|&id| frame_message(&keep_alive(id).encode_to_vec(), false));
     Request::grpc(KEEP_ALIVE, &[]).with_body(messages.collect::<Vec<_>>().concat())
 }
 
-/// Leaves of other cases with ids that the servers chose are each server's own.
+/// Revokes the leases left over from other cases. Each server is handled separately, because it chose some of
+/// the IDs itself.
 fn revoke_all(p: &mut Pair) {
     p.each(LeaseLeasesRequest {}.into(), |outcome| {
         let Outcome::Reply { reply, .. } = outcome else { return Vec::new() };

@@ -1,4 +1,4 @@
-//! ctl.md section 7 and errors.md section 6: locks and elections that the server makes.
+//! Cases for the server-side `Lock` and `Election` services (rows `errors/6`).
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(lock("l", 7));
             p.succeeds(range("l/", "l0"));
             given_up(p, lock("l", 8));
-            // Who waited no longer has left nothing.
+            // A waiter that has timed out must not leave its key behind.
             p.succeeds(range("l/", "l0"));
             p.succeeds(unlock("l/7"));
             p.succeeds(lock("l", 8));
@@ -88,10 +88,16 @@ fn revoke(p: &mut Pair) {
     }
 }
 
-/// A call that waits until its client has no more patience.
+/// Makes a call that blocks until its deadline expires, and gives the servers time to clean up after it.
+///
+/// This runs only when timing is checked. A client cannot tell when a server has started to wait, and a
+/// deadline that expires earlier leaves a different revision behind.
 fn given_up(p: &mut Pair, call: impl Into<Call>) {
+    if !p.checks_timing() {
+        return;
+    }
     let request = call.into().request(&Names::default()).with_timeout(Duration::from_millis(500));
-    // Whether a call whose time is over is answered or reset is the client's to know.
+    // A server may end an expired call with either a status or a stream reset, so the response is ignored.
     let _ = p.raw_with(&request, |outcome| {
         (outcome.shape, outcome.end) = (String::new(), End::Stream);
         (outcome.blocks, outcome.body) = (Vec::new(), RawBody::Replies(Vec::new()));

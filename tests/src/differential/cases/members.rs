@@ -1,8 +1,8 @@
-//! cluster.md section 2 and errors.md section 3: members, as far as one server can show them.
+//! Cases for membership changes that need only one running member (rows `cluster/2`, `errors/3`, `errors/4`).
 
 use std::io;
 use std::net::SocketAddr;
-use std::thread::{self, sleep};
+use std::thread;
 use std::time::Duration;
 
 use crate::harness::proto::etcdserverpb::{
@@ -14,7 +14,7 @@ use crate::harness::proto::etcdserverpb::{
 use crate::harness::wire::{Conn, Request, Status};
 
 use super::super::build::{get, hash_kv, put};
-use super::super::call::{ADDED_ID, Call, OWN_ID};
+use super::super::call::{ADDED_ID, Call, OWN_ID, Reply};
 use super::super::pair::Pair;
 use super::{Case, EXPIRED, INVALID, NOT_FOUND, PRECONDITION, UNAVAILABLE, UNKNOWN};
 
@@ -24,7 +24,7 @@ const URL_EXISTS: &str = "etcdserver: Peer URLs already exists";
 const NO_LEADER: &str = "etcdserver: no leader";
 const TOO_FEW: &str = "etcdserver: re-configuration failed due to not enough started members";
 
-/// Nobody listens there.
+/// A peer URL at which nothing listens.
 const ELSEWHERE: &str = "http://127.0.0.1:1";
 
 pub const CASES: &[Case] = &[
@@ -98,13 +98,19 @@ pub const CASES: &[Case] = &[
             p.succeeds(MemberRemoveRequest { id: ADDED_ID });
         },
     },
-    // The last: a second voter that is not there leaves no majority.
+    // This case must be last: it adds a second voter that never starts, so the cluster loses its quorum.
     Case {
         rows: &["cluster/2/second-voter", "errors/4/availability"],
         run: |p| {
             p.succeeds(put("members", "2"));
-            p.succeeds(add(&[ELSEWHERE], false));
-            sleep(NO_MAJORITY);
+            // A member ID is a hash of the peer URLs and the current second. Use a new URL, so that the ID cannot
+            // be that of the member which the previous case removed.
+            p.succeeds(add(&["http://127.0.0.1:5"], false));
+            p.wait_within(
+                NO_MAJORITY,
+                StatusRequest {},
+                |outcome| matches!(outcome.reply(), Some(Reply::Status(status)) if status.leader == 0),
+            );
             p.succeeds(StatusRequest {});
             p.succeeds(MemberListRequest { linearizable: false });
             p.succeeds(RangeRequest { serializable: true, ..get("members") });
@@ -116,14 +122,15 @@ pub const CASES: &[Case] = &[
             {
                 let outcome = p.raw(&request(&call).with("hasleader", "true"));
                 let fits = outcome.is_ok_and(|outcome| format!("{outcome:?}").contains(NO_LEADER));
-                p.expect(fits, "who asks for a leader hears at once that there is none");
+                p.expect(fits, "a call with hasleader fails with the no-leader error");
             }
             p.fails(MoveLeaderRequest { target_id: OWN_ID }, PRECONDITION, "etcdserver: not leader");
         },
     },
 ];
 
-/// What needs a majority waits for one until its time is up: all of it at once, each on a connection of its own.
+/// Compares the errors of calls that need a quorum. Each call blocks until the server's request timeout, so
+/// they are made concurrently, on separate connections.
 fn compare_refusals(p: &mut Pair) {
     let late = "context deadline exceeded";
     let refusals: [(Call, i32, &str); 6] = [
@@ -137,17 +144,17 @@ fn compare_refusals(p: &mut Pair) {
     let outcomes = p.addresses().map(|address| {
         thread::scope(|scope| {
             let calls = refusals.each_ref().map(|(call, ..)| scope.spawn(|| refusal(address, call)));
-            calls.map(|call| call.join().expect("a call that panicked"))
+            calls.map(|call| call.join().expect("the calling thread panicked"))
         })
     });
     for ((call, code, text), (expected, found)) in refusals.iter().zip(outcomes[0].iter().zip(&outcomes[1])) {
         p.compare_stream(call.name(), expected, found);
         let fits = expected.as_ref().is_ok_and(|status| status.code == *code && status.message == *text);
-        p.expect(fits, &format!("{} ends with {code} {text:?}: {expected:?}", call.name()));
+        p.expect(fits, &format!("{} fails with {code} {text:?} (got {expected:?})", call.name()));
     }
 }
 
-/// The status that a call ends with.
+/// Makes `call` on a new connection and returns its gRPC status.
 fn refusal(address: SocketAddr, call: &Call) -> Result<Status, String> {
     let answer = || {
         let mut conn = Conn::open(address)?;
@@ -161,12 +168,14 @@ fn request(call: &Call) -> Request {
     Request::grpc(call.path(), &call.encode())
 }
 
-/// A read waits until the round before its own is given up, and then as long again.
-const REFUSAL_MAX: Duration = Duration::from_secs(20);
+/// Timeout for a call without a quorum. A read can take two request timeouts: it first waits for the previous
+/// read index request to fail, and then for its own.
+const REFUSAL_MAX: Duration = Duration::from_secs(60);
 
-/// By then a leader without a majority has noticed.
+/// Time within which a leader steps down after losing its quorum.
 const NO_MAJORITY: Duration = Duration::from_secs(3);
 
+/// Cases for servers with `--strict-reconfig-check=false`.
 pub const LAX: &[Case] = &[Case {
     rows: &["cluster/2/not-strict"],
     run: |p| {

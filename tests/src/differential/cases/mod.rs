@@ -1,9 +1,19 @@
-//! The hand-written cases. A case names its rows, uses keys of its own, and may rely on nothing but the store
-//! being otherwise shared; the groups that need flags or a fresh store get servers of their own.
+//! The hand-written cases of the differential test.
+//!
+//! A case is a function that makes calls on a [`Pair`], conventionally named `p`. Every call is compared
+//! between the two servers, so a case usually needs no assertions of its own. It lists the rows of
+//! `tests/differential/rows.toml` that it covers.
+//!
+//! The cases of a group run in order on the same two servers, so each case should use its own keys. Cases
+//! that need special flags or an empty store form a separate group.
+//!
+//! The result of a case must not depend on the speed of the machine. Use [`Pair::wait_until`] instead of
+//! sleeping, and guard checks that need a responsive machine with [`Pair::checks_timing`].
 
 mod alarm;
 mod auth;
 mod compact;
+mod follower;
 mod gateway;
 mod hash;
 mod header;
@@ -13,7 +23,6 @@ mod lock;
 mod members;
 mod put;
 mod range;
-mod second;
 mod shape;
 mod time;
 mod txn;
@@ -27,14 +36,14 @@ use crate::harness::server::{Binary, StartError};
 use super::pair::Pair;
 use super::report::CaseReport;
 
-/// One case.
+/// One hand-written test case.
 struct Case {
-    /// Ids from `rows.toml`.
+    /// The IDs of the rows in `rows.toml` that the case covers.
     rows: &'static [&'static str],
     run: fn(&mut Pair),
 }
 
-/// Cases that share two servers.
+/// A sequence of cases that share one pair of servers, started with `flags`.
 struct Group {
     name: &'static str,
     flags: &'static [&'static str],
@@ -68,13 +77,14 @@ const GROUPS: &[Group] = &[
         cases: watch::NOTIFIED,
     },
     Group { name: "http", flags: &[], cases: http::CASES },
-    Group { name: "gateway", flags: &["--bcrypt-cost=4"], cases: gateway::CASES },
+    Group { name: "JSON gateway", flags: &["--bcrypt-cost=4"], cases: gateway::CASES },
     Group { name: "http, hosts", flags: &["--host-whitelist=one.host,two.host"], cases: http::HOSTS },
     Group { name: "members", flags: &[], cases: members::CASES },
     Group { name: "members, not strict", flags: &["--strict-reconfig-check=false"], cases: members::LAX },
     Group { name: "auth", flags: &["--bcrypt-cost=4"], cases: auth::CASES },
     Group { name: "locks and elections", flags: &[], cases: lock::CASES },
-    Group { name: "a second member", flags: &[], cases: second::CASES },
+    // The long election timeout keeps a stall of the machine from causing a leader change.
+    Group { name: "a second member", flags: &["--election-timeout=10000"], cases: follower::CASES },
     Group { name: "pings", flags: &[], cases: time::PINGS },
     Group {
         name: "pings to clients",
@@ -82,15 +92,25 @@ const GROUPS: &[Group] = &[
         cases: time::ASKED,
     },
     Group {
-        name: "compact each second",
+        name: "periodic compaction",
         flags: &["--auto-compaction-mode=periodic", "--auto-compaction-retention=1s"],
         cases: time::PERIODIC,
     },
 ];
 
-/// Those that take minutes, and run only if they are asked for.
+/// Groups that cannot be made independent of the speed of the machine, and run only in [`Suite::Timing`].
+const TIMING_GROUPS: &[Group] = &[
+    Group { name: "leases, renewal", flags: &[], cases: lease::RENEWAL },
+    Group {
+        name: "watch, progress timing",
+        flags: &["--watch-progress-notify-interval=1s"],
+        cases: watch::PROGRESS_TIMING,
+    },
+];
+
+/// Groups that take minutes and run only in [`Suite::Slow`].
 const SLOW_GROUPS: &[Group] = &[Group {
-    name: "each five minutes",
+    name: "five-minute timers",
     flags: &[
         "--auto-compaction-mode=revision",
         "--auto-compaction-retention=10",
@@ -99,6 +119,7 @@ const SLOW_GROUPS: &[Group] = &[Group {
     cases: time::MINUTES,
 }];
 
+// gRPC status codes and etcd's error messages.
 const INVALID: i32 = 3;
 const NOT_FOUND: i32 = 5;
 const UNKNOWN: i32 = 2;
@@ -112,15 +133,35 @@ const UNAUTHENTICATED: i32 = 16;
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 
-/// Runs the cases, or the slow ones; only those with a row that starts with `only` if that is given.
+/// A selection of hand-written cases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Suite {
+    /// The cases and checks whose results do not depend on the speed of the machine. CI runs this suite.
+    Standard,
+    /// The standard cases with their timing checks enabled, and the cases that consist of timing checks.
+    Timing,
+    /// The cases that wait for five-minute timers. They also check timing.
+    Slow,
+}
+
+/// Runs the cases of `suite`. If `only` is given, runs only the cases with a row ID that starts with it.
+///
+/// # Errors
+///
+/// Fails if a server does not start. Differences between the servers are part of the report, not errors.
 pub fn run_cases(
     reference: &Binary,
     subject: &Binary,
     only: Option<&str>,
-    slow: bool,
+    suite: Suite,
 ) -> Result<CaseReport, StartError> {
     let mut report = CaseReport::default();
-    for group in if slow { SLOW_GROUPS } else { GROUPS } {
+    let groups: &[&[Group]] = match suite {
+        Suite::Standard => &[GROUPS],
+        Suite::Timing => &[GROUPS, TIMING_GROUPS],
+        Suite::Slow => &[SLOW_GROUPS],
+    };
+    for group in groups.iter().copied().flatten() {
         let wanted = |case: &&Case| case.rows.iter().any(|row| only.is_none_or(|only| row.starts_with(only)));
         let mut cases = group.cases.iter().filter(wanted).peekable();
         if cases.peek().is_none() {
@@ -128,7 +169,10 @@ pub fn run_cases(
         }
         let start = Instant::now();
         let mut pair = Pair::start(reference, subject, group.flags)?;
-        // A server without HTTP has other things to answer for first.
+        if suite != Suite::Standard {
+            pair.enable_timing_checks();
+        }
+        // Ignore a failure here. If HTTP does not work, the HTTP cases report it.
         let _ = pair.settle();
         for case in cases {
             pair.begin(case.rows);
@@ -142,11 +186,12 @@ pub fn run_cases(
     Ok(report)
 }
 
-/// Every row that a case names.
+/// Returns the IDs of all rows that any case covers.
 #[cfg(test)]
 pub fn covered_rows() -> std::collections::BTreeSet<&'static str> {
     GROUPS
         .iter()
+        .chain(TIMING_GROUPS)
         .chain(SLOW_GROUPS)
         .flat_map(|group| group.cases)
         .flat_map(|case| case.rows)

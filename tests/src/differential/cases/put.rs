@@ -1,4 +1,4 @@
-//! kv.md sections 4 and 5: Put and DeleteRange.
+//! Cases for `Put` and `DeleteRange` (rows `kv/4` and `kv/5`).
 
 use crate::harness::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 
@@ -16,7 +16,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(del_range("step/", "step0"));
             p.succeeds(txn([], [op(get("step/a")), op(del("step/a"))], []));
             let end = p.revision();
-            p.expect(end == start + 3, "three of these transactions changed something");
+            p.expect(end == start + 3, "only the three transactions that changed a key advance the revision");
         },
     },
     Case {

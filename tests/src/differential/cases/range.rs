@@ -1,4 +1,4 @@
-//! kv.md sections 1 to 3: the store's model, ranges, and every option of Range.
+//! Cases for the data model, key ranges and every option of `Range` (rows `kv/1` to `kv/3`).
 
 use crate::harness::proto::etcdserverpb::RangeRequest;
 use crate::harness::proto::etcdserverpb::range_request::{SortOrder, SortTarget};

@@ -1,4 +1,5 @@
-//! errors.md sections 1, 8 and 9: request shapes, sizes, metadata, and which check comes first.
+//! Cases for request validation, size limits and gRPC metadata (rows `errors/1`, `errors/8`, `kv/8`,
+//! `protos`).
 
 use crate::harness::proto::etcdserverpb::{PutRequest, RangeRequest};
 use crate::harness::proto::grpc::health::v1::HealthCheckRequest;
@@ -51,7 +52,7 @@ pub const CASES: &[Case] = &[
             let _ = p.raw(&request().with("hasleader", "false"));
             let _ = p.raw(&request().with("client-api-version", "3.6"));
             let _ = p.raw(&request().with("client-api-version", ""));
-            let _ = p.raw(&request().with("user-agent", "judge/1").with("x-unknown", "1"));
+            let _ = p.raw(&request().with("user-agent", "differential/1").with("x-unknown", "1"));
         },
     },
     Case {
@@ -72,7 +73,7 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["protos/unknown-fields", "protos/range-stream"],
         run: |p| {
-            // Field 99, varint 1: a newer client.
+            // Append field 99 with the varint value 1, as a client with a newer schema might.
             let mut body = Call::from(get("new")).encode();
             body.extend([0x98, 0x06, 1]);
             let _ = p.raw(&Request::grpc("/etcdserverpb.KV/Range", &body));

@@ -1,4 +1,5 @@
-//! kv.md section 7, lease.md section 8, errors.md section 7 and grpcwire.md: what servers do when time passes, or too little of it.
+//! Cases for behaviour that is driven by timers: automatic compaction, lease checkpoints and HTTP/2
+//! keepalive.
 
 use std::cell::RefCell;
 use std::io::{self, BufReader, Write};
@@ -14,20 +15,24 @@ use super::super::call::{Outcome, Reply};
 use super::super::pair::Pair;
 use super::{COMPACTED, Case, OUT_OF_RANGE};
 
-/// With the store compacted each second.
+/// Cases for servers with periodic compaction and a retention of one second.
 pub const PERIODIC: &[Case] = &[Case {
     rows: &["kv/7/auto-compaction-periodic"],
     run: |p| {
         for _ in 0..2 {
             let now = write(p, 5);
-            // What is compacted was the newest a second ago, and a period may end just before that.
-            sleep(Duration::from_secs(4));
+            // Each period compacts at the revision that was current one second earlier, and a period may have
+            // ended just before the last write. Several periods can therefore pass.
+            let previous = RangeRequest { revision: now - 1, ..get("time") };
+            p.wait_within(Duration::from_secs(4), previous, |outcome| {
+                outcome.is_error(OUT_OF_RANGE, COMPACTED)
+            });
             compacted_at(p, now);
         }
     },
 }];
 
-/// PINGs that come too early.
+/// Cases for a client that sends PING frames too often.
 pub const PINGS: &[Case] = &[Case {
     rows: &["errors/7/pings"],
     run: |p| {
@@ -36,23 +41,25 @@ pub const PINGS: &[Case] = &[Case {
         let end = expected.as_ref().ok().and_then(|frames| frames.last());
         p.expect(
             end.is_some_and(|end| end.ends_with("too_many_pings")),
-            &format!("it goes away: {expected:?}"),
+            &format!("the server sends GOAWAY with too_many_pings (got {expected:?})"),
         );
     },
 }];
 
-/// With clients that must answer a PING each second.
+/// Cases for servers that send a keepalive PING after one second and expect an acknowledgement within
+/// another.
 pub const ASKED: &[Case] = &[Case {
     rows: &["wire/keepalive"],
     run: |p| {
         let [expected, found] = p.addresses().map(|address| hear(address, 0).map_err(|error| error.kind()));
-        p.compare_stream("a client that does not answer PINGs", &expected, &found);
+        p.compare_stream("a client that does not acknowledge PINGs", &expected, &found);
         let fits = expected.as_ref().is_ok_and(|frames| frames.len() == 1 && frames[0].starts_with("PING"));
-        p.expect(fits, &format!("one PING and the end: {expected:?}"));
+        p.expect(fits, &format!("the server sends one PING and closes the connection (got {expected:?})"));
     },
 }];
 
-/// With all but ten revisions compacted, and the time left of leases noted: etcd does both every five minutes.
+/// Cases for revision-based compaction with a retention of ten revisions, and for lease checkpoints. etcd
+/// performs both every five minutes.
 pub const MINUTES: &[Case] = &[Case {
     rows: &["kv/7/auto-compaction-revision", "lease/8/checkpoint"],
     run: |p| {
@@ -66,14 +73,17 @@ pub const MINUTES: &[Case] = &[Case {
         p.restart();
         for (id, ttl) in leases {
             let left = seconds_left(p, id);
-            // What was noted, an election timeout more, and the time that two starts take.
+            // Expect the checkpointed TTL, with a margin for an election timeout and the two restarts.
             let fits = left.iter().all(|left| (ttl - 310..=ttl - 298).contains(left));
-            p.expect(fits, &format!("of {ttl} s of a lease the servers leave {left:?}"));
+            p.expect(
+                fits,
+                &format!("both servers restore the checkpointed TTL of a {ttl} s lease (got {left:?})"),
+            );
         }
     },
 }];
 
-/// Of a lease, as each server says.
+/// Returns the remaining TTL of a lease in seconds, as reported by each server.
 fn seconds_left(p: &mut Pair, id: i64) -> Vec<i64> {
     let told = RefCell::new(Vec::new());
     p.each(LeaseTimeToLiveRequest { id, keys: false }.into(), |outcome| {
@@ -85,7 +95,7 @@ fn seconds_left(p: &mut Pair, id: i64) -> Vec<i64> {
     told.into_inner()
 }
 
-/// Some revisions; the newest.
+/// Writes `count` revisions and returns the last one.
 fn write(p: &mut Pair, count: usize) -> i64 {
     for number in 0..count {
         p.succeeds(put("time", number.to_string()));
@@ -93,14 +103,15 @@ fn write(p: &mut Pair, count: usize) -> i64 {
     p.revision()
 }
 
-/// The store was compacted at `revision`, and not further.
+/// Checks that the store has been compacted at exactly `revision`.
 fn compacted_at(p: &mut Pair, revision: i64) {
     p.fails(RangeRequest { revision: revision - 1, ..get("time") }, OUT_OF_RANGE, COMPACTED);
     p.succeeds(RangeRequest { revision, ..get("time") });
     p.fails(compact(revision), OUT_OF_RANGE, COMPACTED);
 }
 
-/// What a server says while nothing is asked, up to the end of the connection, to so many PINGs that come at once.
+/// Opens a connection, sends `pings` PING frames at once, and returns a description of the PING and GOAWAY
+/// frames received until the server closes the connection.
 fn hear(address: SocketAddr, pings: u8) -> io::Result<Vec<String>> {
     let mut writer = TcpStream::connect(address)?;
     writer.set_read_timeout(Some(ANSWER_MAX))?;

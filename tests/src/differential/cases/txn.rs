@@ -1,4 +1,4 @@
-//! kv.md section 6: transactions.
+//! Cases for transactions (rows `kv/6`).
 
 use crate::harness::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::harness::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp};
@@ -317,7 +317,7 @@ fn decide_each(p: &mut Pair, with: &Compare) {
     }
 }
 
-/// Whether the compare holds; an empty transaction tells it and changes nothing.
+/// Evaluates one comparison on both servers, using a transaction with empty branches.
 fn decide(p: &mut Pair, compare: Compare) {
     p.succeeds(txn([compare], [], []));
 }

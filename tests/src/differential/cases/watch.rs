@@ -1,11 +1,11 @@
-//! watch.md: the Watch stream.
+//! Cases for the `Watch` stream (rows `watch`).
 
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::watch::{watch_key, watch_range};
 use pb::WatchCreateRequest as Create;
 
 use super::super::build::{compact, del, del_range, op, put, txn};
-use super::super::watching::Watching;
+use super::super::watch_pair::Watching;
 use super::Case;
 
 pub const CASES: &[Case] = &[
@@ -22,7 +22,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(put("wl/a", "before"));
             let mut w = Watching::open(p);
             let created = w.create(watch_range("wl/", "wl0"));
-            w.pair().expect(created.created && created.watch_id == 0, "the first id is 0");
+            w.pair().expect(created.created && created.watch_id == 0, "the first watch ID is 0");
             w.pair().succeeds(put("wl/a", "1"));
             w.pair().succeeds(put("other", "1"));
             w.pair().succeeds(put("wl/b", ""));
@@ -31,7 +31,7 @@ pub const CASES: &[Case] = &[
             let revision = |response: &pb::WatchResponse| response.header.map_or(0, |header| header.revision);
             let own = heard
                 .iter()
-                .all(|heard| heard.events[0].kv.as_ref().unwrap().mod_revision == revision(heard));
+                .all(|response| response.events[0].kv.as_ref().unwrap().mod_revision == revision(response));
             w.pair().expect(own, "the header has the event's revision");
             w.silence();
         },
@@ -46,7 +46,7 @@ pub const CASES: &[Case] = &[
             let ops = [op(put("wo/z", "1")), op(put("wo/a", "2")), op(del_range("wo/b", "wo/c"))];
             w.pair().succeeds(txn([], ops, []));
             w.hear(2);
-            // A nested transaction may put what its parent's delete removes, and the other way round.
+            // A nested transaction may put a key that a delete in its parent covers.
             let nested = op(txn([], [op(put("wo/n", "1"))], []));
             w.pair().succeeds(txn([], [nested, op(del_range("wo/n", "\0"))], []));
             w.hear(2);
@@ -62,12 +62,15 @@ pub const CASES: &[Case] = &[
             w.cancel(7);
             w.cancel(0);
             let heard = w.hear(1);
-            w.pair().expect(heard.first().is_some_and(|heard| heard.canceled), "canceled");
+            w.pair().expect(
+                heard.first().is_some_and(|response| response.canceled),
+                "a cancel request gets a response with canceled set",
+            );
             w.cancel(0);
             w.pair().succeeds(put("wx", "1"));
             w.hear(1);
             let third = w.create(watch_key("wx"));
-            w.pair().expect(third.watch_id == 2, "0 is not picked again");
+            w.pair().expect(third.watch_id == 2, "the ID of a cancelled watcher is not assigned again");
             w.silence();
         },
     },
@@ -90,7 +93,10 @@ pub const CASES: &[Case] = &[
         run: |p| {
             let mut w = Watching::open(p);
             let refused = w.create(watch_range("b", "a"));
-            w.pair().expect(refused.cancel_reason == "mvcc: watcher range is empty", "the reason");
+            w.pair().expect(
+                refused.cancel_reason == "an empty range is rejected with etcd's cancel reason",
+                "the reason",
+            );
             w.create(watch_range("b", "b"));
             w.create(watch_range("", "\0\0"));
             for start_revision in [-1, i64::MIN] {
@@ -198,10 +204,12 @@ pub const CASES: &[Case] = &[
             for start_revision in [at - 1, 1] {
                 w.create(Create { start_revision, ..watch_key("wc") });
                 let heard = w.hear(1);
-                let told = heard.first().is_some_and(|heard| heard.canceled && heard.compact_revision == at);
-                w.pair().expect(told, "cancelled with the compaction revision");
+                let told = heard
+                    .first()
+                    .is_some_and(|response| response.canceled && response.compact_revision == at);
+                w.pair().expect(told, "a compacted watcher is cancelled with the compaction revision");
             }
-            // Its id is in use until the client cancels it too.
+            // The ID of a compacted watcher stays in use until the client cancels the watcher too.
             w.create(Create { watch_id: 2, ..watch_key("wc") });
             w.cancel(2);
             w.hear(1);
@@ -221,8 +229,8 @@ pub const CASES: &[Case] = &[
             let mut w = Watching::open(p);
             w.create(Create { start_revision: first, ..watch_range("wb", "wc") });
             let heard = w.hear(3);
-            let counts: Vec<usize> = heard.iter().map(|heard| heard.events.len()).collect();
-            w.pair().expect(counts == [1000, 1000, 501], "1000 revisions a response");
+            let counts: Vec<usize> = heard.iter().map(|response| response.events.len()).collect();
+            w.pair().expect(counts == [1000, 1000, 501], "a catch-up response holds at most 1000 revisions");
             w.create(Create { start_revision: first, ..watch_key("wb") });
             w.hear(3);
         },
@@ -237,7 +245,10 @@ pub const CASES: &[Case] = &[
             w.create(watch_key("wm/other"));
             w.progress();
             let heard = w.hear(1);
-            w.pair().expect(heard.first().is_some_and(|heard| heard.watch_id == -1), "id -1");
+            w.pair().expect(
+                heard.first().is_some_and(|response| response.watch_id == -1),
+                "a requested progress notification has watch ID -1",
+            );
             w.pair().succeeds(put("elsewhere", "1"));
             w.progress();
             w.hear(1);
@@ -257,7 +268,7 @@ pub const CASES: &[Case] = &[
             w.say_bytes(b"");
             w.say_bytes(b"\x22\x01\x00");
             w.create(watch_key("wh"));
-            // A member with nothing in it is a request with default fields.
+            // An empty `cancel_request` or `create_request` is a request whose fields have default values.
             w.say_bytes(b"\x12\x00");
             w.hear(1);
             w.say_bytes(b"\x0a\x00");
@@ -300,16 +311,31 @@ pub const CASES: &[Case] = &[
     },
 ];
 
-/// Cases that want news of progress each second.
+/// Cases for servers that send progress notifications every second.
 pub const NOTIFIED: &[Case] = &[Case {
+    rows: &["watch/6/notify"],
+    run: |p| {
+        // Nothing is written, so all notifications are equal and it does not matter when they arrive.
+        let mut w = Watching::open(p);
+        w.create(watch_key("wn"));
+        w.create(Create { progress_notify: true, ..watch_key("wn") });
+        let heard = w.hear(2);
+        let idle = heard.iter().all(|response| response.watch_id == 1 && response.events.is_empty());
+        w.pair().expect(idle, "only the watcher that requested them gets progress notifications");
+    },
+}];
+
+/// Cases that write between progress notifications, which are one second apart. Each step must complete before
+/// the next notification is due.
+pub const PROGRESS_TIMING: &[Case] = &[Case {
     rows: &["watch/6/notify"],
     run: |p| {
         let mut w = Watching::open(p);
         w.create(Create { progress_notify: true, ..watch_key("wn") });
         w.create(watch_key("wn"));
         let heard = w.hear(1);
-        let idle = heard.first().is_some_and(|heard| heard.watch_id == 0 && heard.events.is_empty());
-        w.pair().expect(idle, "news without events");
+        let idle = heard.first().is_some_and(|response| response.watch_id == 0 && response.events.is_empty());
+        w.pair().expect(idle, "an idle watcher gets a progress notification without events");
         w.pair().succeeds(put("elsewhere", "1"));
         w.hear(1);
         w.pair().succeeds(put("wn", "1"));

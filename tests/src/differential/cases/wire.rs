@@ -1,4 +1,5 @@
-//! grpcwire.md and errors.md section 7: what a client may send wrong, frame by frame, and the shape of answers.
+//! Cases for the gRPC transport: invalid headers and framing, compression, deadlines, and the frame sequence
+//! of responses (rows `wire` and `errors/7`).
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ pub const CASES: &[Case] = &[
             let shape = answer.map(|answer| answer.shape);
             p.expect(
                 shape.as_deref() == Ok("HEADERS DATA HEADERS+END"),
-                &format!("OK is three parts: {shape:?}"),
+                &format!("a success has headers, data and trailers (got {shape:?})"),
             );
         },
     },
@@ -30,7 +31,10 @@ pub const CASES: &[Case] = &[
         run: |p| {
             let answer = p.raw(&call(get("")));
             let shape = answer.map(|answer| answer.shape);
-            p.expect(shape.as_deref() == Ok("HEADERS+END"), &format!("an error is trailers only: {shape:?}"));
+            p.expect(
+                shape.as_deref() == Ok("HEADERS+END"),
+                &format!("an error has only trailers (got {shape:?})"),
+            );
         },
     },
     Case {
@@ -125,8 +129,12 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["wire/timeout-units", "errors/7/deadline"],
         run: |p| {
-            for timeout in ["99999999H", "1H", "5M", "10S", "10000m", "10000000u", "99999999n"] {
+            for timeout in ["99999999H", "1H", "5M", "60S", "60000m", "60000000u"] {
                 let _ = p.raw(&call(get("x")).with("grpc-timeout", timeout));
+            }
+            if p.checks_timing() {
+                // The longest timeout that can be written in nanoseconds is only 100 ms.
+                let _ = p.raw(&call(get("x")).with("grpc-timeout", "99999999n"));
             }
             let _ = p.raw(&call(get("x")).with_timeout(Duration::from_secs(30)));
             let _ = p.raw(&call(get("x")).with("grpc-timeout", "1n"));
@@ -201,7 +209,7 @@ pub const CASES: &[Case] = &[
             let _ = p.raw(&call(put("large", vec![b'v'; 2_097_152])));
             let _ = p.raw(&call(put("large", vec![b'v'; 2_097_139])));
             let _ = p.raw(&call(put("large", vec![b'v'; 2_097_138])));
-            // Announced, never sent.
+            // The prefix announces a huge message that is never sent.
             let _ = p.raw(&write().with_body([0, 0x7f, 0xff, 0xff, 0xff, 1, 2]));
             let _ = p.raw(&write().with_body([0, 0xff, 0xff, 0xff, 0xff]));
         },
@@ -209,7 +217,8 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["errors/7/undecodable"],
         run: |p| {
-            // A length beyond the end, in each message of the hot path.
+            // A field whose length exceeds the message, for each request type that has a hand-written
+            // decoder.
             for path in
                 [PUT, "/etcdserverpb.KV/Range", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/Txn"]
             {
@@ -244,7 +253,7 @@ pub const CASES: &[Case] = &[
     },
 ];
 
-/// With a stream limit of 100 set.
+/// Cases for servers with `--max-concurrent-streams=100`.
 pub const STREAM_CAP: &[Case] = &[Case {
     rows: &["wire/stream-cap"],
     run: |p| {
@@ -261,7 +270,8 @@ fn write() -> Request {
     call(put("wire", "value"))
 }
 
-/// Leaves the statuses. Whoever asks without a content type is a person, and gets a text from us; etcd has none.
+/// Keeps only the HTTP and gRPC status fields. A request without a content type probably comes from a person,
+/// so Kontiki adds an explanatory body, which etcd does not.
 fn without_text(outcome: &mut RawOutcome) {
     let kept = |(name, _): &(String, String)| name == ":status" || name.starts_with("grpc-");
     let mut fields: Vec<_> = outcome.blocks.drain(..).flatten().filter(kept).collect();

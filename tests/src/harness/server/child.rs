@@ -1,62 +1,83 @@
-//! A child process with its output collected, ended by its process id.
+//! A child process whose output is collected in memory.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::process::{Child, ExitStatus};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{READY, STOP_MAX, StartError};
 
-/// A child with its output collected; killed when dropped.
+/// Time allowed for the output pipes to close after the process has exited. They stay open only if a
+/// descendant of the process has inherited them.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A child process whose standard output and standard error are collected. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
     log: Log,
+    /// The threads that read standard output and standard error.
+    readers: [JoinHandle<()>; 2],
 }
 
 impl Process {
     pub(super) fn new(mut child: Child) -> Process {
         let log = Log::default();
-        log.collect(child.stdout.take().expect("stdout is piped"));
-        log.collect(child.stderr.take().expect("stderr is piped"));
-        Process { child, log }
+        let readers = [
+            log.collect(child.stdout.take().expect("stdout is piped")),
+            log.collect(child.stderr.take().expect("stderr is piped")),
+        ];
+        Process { child, log, readers }
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// All lines it has written so far.
+    /// Returns all lines that the process has written so far.
     pub fn lines(&self) -> Vec<String> {
         self.log.lines()
     }
 
-    /// Waits until a line contains `text`.
+    /// Waits up to `limit` for a line that contains `text`, and returns whether there is one. Lines written
+    /// before the call count too.
     pub fn wait_for_line(&self, text: &str, limit: Duration) -> bool {
         self.log.wait_for(text, limit)
     }
 
-    /// Whether it is still there.
+    /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// kill -9: nothing is flushed.
+    /// Kills the process with SIGKILL and waits for it to exit.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signal cannot be sent.
     pub fn kill(&mut self) -> io::Result<()> {
         self.child.kill()?;
         self.child.wait().map(drop)
     }
 
-    /// Sends any other signal.
+    /// Sends `signal` to the process.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signal cannot be sent.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 
-    /// Waits until it serves, at most `limit`.
+    /// Waits until the process logs [`READY`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StartError::Exited`] if the process exits first, and [`StartError::Timeout`] after `limit`.
     pub fn wait_ready(&mut self, limit: Duration) -> Result<(), StartError> {
         let deadline = Instant::now() + limit;
         while Instant::now() < deadline {
@@ -64,26 +85,35 @@ impl Process {
                 return Ok(());
             }
             if let Some(status) = self.child.try_wait()? {
-                // The last lines may still be on their way through the pipe.
-                thread::sleep(Duration::from_millis(50));
+                self.drain_output();
                 return Err(StartError::Ended { status, log: self.log.lines() });
             }
         }
         Err(StartError::Late { limit, log: self.log.lines() })
     }
 
-    /// How it ended after SIGTERM, or `None` after [`STOP_MAX`]; then it is killed.
+    /// Sends SIGTERM and returns the exit status. If the process is still running after
+    /// [`SERVER_STOP_TIMEOUT`], kills it and returns `None`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a signal cannot be sent.
     pub fn terminate(&mut self) -> io::Result<Option<ExitStatus>> {
         self.signal(Signal::TERM)?;
         self.wait(STOP_MAX)
     }
 
-    /// How it ended, or `None` after `limit`; then it is killed.
+    /// Waits for the process to exit and returns its status. If it is still running after `limit`, kills it
+    /// and returns `None`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process cannot be waited for or killed.
     pub fn wait(&mut self, limit: Duration) -> io::Result<Option<ExitStatus>> {
         let deadline = Instant::now() + limit;
         loop {
             if let Some(status) = self.child.try_wait()? {
-                thread::sleep(Duration::from_millis(20));
+                self.drain_output();
                 return Ok(Some(status));
             }
             if Instant::now() >= deadline {
@@ -94,24 +124,32 @@ impl Process {
             thread::sleep(Duration::from_millis(5));
         }
     }
+
+    /// Waits until the last lines of a process that has exited have been read from its pipes.
+    fn drain_output(&self) {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        while !self.readers.iter().all(JoinHandle::is_finished) && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Both fail only when it is gone already.
+        // These calls fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// The lines of a process, filled by one thread per stream.
+/// The output lines of a process. One thread per output stream appends to it.
 #[derive(Clone, Debug, Default)]
 struct Log {
     shared: Arc<(Mutex<Vec<String>>, Condvar)>,
 }
 
 impl Log {
-    fn collect(&self, stream: impl Read + Send + 'static) {
+    fn collect(&self, stream: impl Read + Send + 'static) -> JoinHandle<()> {
         let log = self.clone();
         thread::spawn(move || {
             for line in BufReader::new(stream).split(b'\n') {
@@ -119,7 +157,7 @@ impl Log {
                 log.lock().push(String::from_utf8_lossy(&line).into_owned());
                 log.shared.1.notify_all();
             }
-        });
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<String>> {

@@ -1,11 +1,12 @@
-//! One server process: any etcd-compatible binary, started with etcd's flags in a directory of its own, watched
-//! through its log, ended by its process id.
+//! Runs one etcd-compatible server as a child process.
+//!
+//! A [`Binary`] names the program, a [`Site`] is the data directory and the ports that a server keeps across
+//! restarts, and a [`Server`] is a process running at a site. The server is configured only through etcd's
+//! flags, its readiness is detected from its log, and it is stopped by its process ID.
 
-// A process and what it says.
 mod child;
 
 use std::ffi::OsString;
-use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -16,30 +17,37 @@ use crate::harness::scratch::{Scratch, free_ports, workspace};
 
 pub use child::Process;
 
-/// The log line after which a server answers.
+/// The log message with which a server announces that it accepts requests.
 pub const READY: &str = "ready to serve client requests";
-/// How long a start may take; a cold debug build on a busy machine needs seconds.
-pub const START_MAX: Duration = Duration::from_secs(30);
-/// How long a process may live on after SIGTERM.
-pub const STOP_MAX: Duration = Duration::from_secs(5);
-/// Another process may take a port between our choice and the server's bind.
+/// Time allowed for a server to become ready. It only detects hangs: a debug build on a busy machine needs
+/// several seconds.
+pub const START_MAX: Duration = Duration::from_secs(60);
+/// Time allowed for a server to exit after SIGTERM. It only detects hangs.
+pub const STOP_MAX: Duration = Duration::from_secs(30);
+/// Number of attempts to start a server. Another process may take a chosen port before the server binds it.
 const START_ATTEMPTS: usize = 3;
 
-/// A program that can stand on either side of a comparison.
+/// A server program and the way to start it.
 #[derive(Clone, Debug)]
 pub struct Binary {
-    /// What reports call it.
+    /// The name used in reports and in the names of temporary directories.
     pub name: String,
-    /// The executable.
+    /// The path of the executable.
     pub path: PathBuf,
-    /// Flags it gets at every start.
+    /// Flags that are added whenever the program is started as a server.
     pub flags: Vec<String>,
-    /// A program and its arguments that becomes the executable; empty if nothing stands before it.
+    /// A wrapper command, such as `nsenter` and its arguments, that must `exec` the executable. Empty if the
+    /// executable is started directly.
     pub launcher: Vec<String>,
 }
 
 impl Binary {
-    /// Real etcd: `etcd` in `ETCD_DIR`, or in `tests/borrowed/bin/etcd36`.
+    /// Returns real etcd: the program `etcd` in `ETCD_DIR` if set, and in `tests/borrowed/bin/etcd36`
+    /// otherwise.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StartError::Missing`] if the file does not exist.
     pub fn etcd() -> Result<Binary, StartError> {
         let dir = match std::env::var_os("ETCD_DIR") {
             Some(dir) => PathBuf::from(dir),
@@ -48,7 +56,12 @@ impl Binary {
         Binary::at("etcd", &dir.join("etcd"), "run tests/borrowed/get-etcd.sh, or set ETCD_DIR")
     }
 
-    /// The server under test: `KONTIKI_BIN`, or the newest of `target/{release,debug}/kontiki`.
+    /// Returns the server under test: `KONTIKI_BIN` if set, and otherwise the more recently built of
+    /// `target/release/kontiki` and `target/debug/kontiki`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StartError::Missing`] if the file does not exist.
     pub fn subject() -> Result<Binary, StartError> {
         let path = match std::env::var_os("KONTIKI_BIN") {
             Some(path) => PathBuf::from(path),
@@ -57,10 +70,15 @@ impl Binary {
         Binary::at("kontiki", &path, "run cargo build, or set KONTIKI_BIN")
     }
 
-    /// The program at `path`, which must exist; `cure` tells the reader what to do when it does not.
-    pub fn at(name: &str, path: &Path, cure: &str) -> Result<Binary, StartError> {
+    /// Returns the program at `path`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StartError::Missing`] if the file does not exist. The error includes `hint`, which should
+    /// tell the user how to get the program.
+    pub fn at(name: &str, path: &Path, hint: &str) -> Result<Binary, StartError> {
         if !path.is_file() {
-            return Err(StartError::Missing { path: path.to_path_buf(), cure: cure.to_owned() });
+            return Err(StartError::Missing { path: path.to_path_buf(), hint: hint.to_owned() });
         }
         Ok(Binary {
             name: name.to_owned(),
@@ -70,12 +88,20 @@ impl Binary {
         })
     }
 
-    /// Runs it with `args` until it ends by itself, at most `limit`; then it is killed and the error says so.
+    /// Runs the program with `args` until it exits, and returns its exit status and output.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the program cannot be spawned, or if it is still running after `limit`. It is then killed.
     pub fn run(&self, args: &[&str], limit: Duration) -> io::Result<Ended> {
         self.run_with(args, &[], limit)
     }
 
-    /// The same with variables in its environment.
+    /// Runs the program like [`Binary::run`], with the additional environment variables `env`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the program cannot be spawned, or if it is still running after `limit`. It is then killed.
     pub fn run_with(&self, args: &[&str], env: &[(&str, &str)], limit: Duration) -> io::Result<Ended> {
         let mut command = self.command(args.iter().map(|&arg| arg.into()));
         let mut process = Process::new(command.envs(env.iter().copied()).spawn()?);
@@ -86,16 +112,22 @@ impl Binary {
         Ok(Ended { status, output: process.lines() })
     }
 
-    /// Starts it with `args` and does not wait for it.
+    /// Starts the program with `args` and returns immediately.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the program cannot be spawned.
     pub fn spawn(&self, args: impl IntoIterator<Item = impl Into<OsString>>) -> io::Result<Process> {
         Ok(Process::new(self.command(args.into_iter().map(Into::into)).spawn()?))
     }
 
     fn command(&self, args: impl Iterator<Item = OsString>) -> Command {
         let mut words = self.launcher.iter().map(OsString::from).chain([self.path.clone().into_os_string()]);
-        let mut command = Command::new(words.next().expect("the executable at least"));
+        let mut command =
+            Command::new(words.next().expect("the command line contains at least the executable"));
         command.args(words);
-        // A variable such as ETCD_NAME of the caller would shadow a flag and stop the server.
+        // An inherited variable such as ETCD_NAME would conflict with a flag and prevent the server from
+        // starting.
         for (key, _) in std::env::vars_os() {
             if key.to_string_lossy().starts_with("ETCD_") {
                 command.env_remove(key);
@@ -109,70 +141,55 @@ impl Binary {
 fn newest_build() -> PathBuf {
     let builds = ["release", "debug"].map(|profile| workspace().join("target").join(profile).join("kontiki"));
     let modified = |path: &PathBuf| path.metadata().and_then(|meta| meta.modified()).ok();
-    builds.into_iter().max_by_key(modified).expect("two candidates")
+    builds.into_iter().max_by_key(modified).expect("there are two candidates")
 }
 
-/// A process that ended by itself.
+/// The result of a process that exited on its own.
 #[derive(Debug)]
 pub struct Ended {
-    /// How.
+    /// The exit status.
     pub status: ExitStatus,
-    /// Its lines on stdout and stderr.
+    /// The lines written to standard output and standard error.
     pub output: Vec<String>,
 }
 
-/// Why no server is there.
-#[derive(Debug)]
+/// An error that prevented a server from starting.
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// No such program.
+    /// The executable does not exist.
+    #[error("{} does not exist: {hint}", path.display())]
     Missing {
-        /// Where it should be.
+        /// The path at which it was expected.
         path: PathBuf,
-        /// What to do about it.
-        cure: String,
+        /// Advice on how to get it.
+        hint: String,
     },
-    /// It ended before it was ready.
+    /// The process exited before it became ready.
+    #[error("the server exited during startup with {status}:\n{}", tail(log))]
     Ended {
-        /// How.
+        /// The exit status.
         status: ExitStatus,
-        /// Its last lines.
+        /// The output of the process. The error message shows only the last lines.
         log: Vec<String>,
     },
-    /// It was not ready in time.
+    /// The process did not become ready in time.
+    #[error("the server was not ready after {limit:?}:\n{}", tail(log))]
     Late {
-        /// How long was waited.
+        /// The time that was allowed.
         limit: Duration,
-        /// Its last lines.
+        /// The output of the process. The error message shows only the last lines.
         log: Vec<String>,
     },
-    /// The system refused to start it or to give it a directory.
-    Io(io::Error),
+    /// An I/O operation failed, such as creating the directory or spawning the process.
+    #[error(transparent)]
+    Io(#[from] io::Error),
 }
-
-impl From<io::Error> for StartError {
-    fn from(error: io::Error) -> StartError {
-        StartError::Io(error)
-    }
-}
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            StartError::Missing { path, cure } => write!(f, "{} is not there: {cure}", path.display()),
-            StartError::Ended { status, log } => write!(f, "ended with {status}:\n{}", tail(log)),
-            StartError::Late { limit, log } => write!(f, "not ready after {limit:?}:\n{}", tail(log)),
-            StartError::Io(error) => write!(f, "{error}"),
-        }
-    }
-}
-
-impl std::error::Error for StartError {}
 
 fn tail(log: &[String]) -> String {
     log[log.len().saturating_sub(12)..].join("\n")
 }
 
-/// Where a server keeps its data and listens; outlives the process, so that the next one can go on from it.
+/// The directory and ports of a server. A site outlives the process, so that a restart can use the same ones.
 #[derive(Debug)]
 pub struct Site {
     scratch: Scratch,
@@ -181,39 +198,47 @@ pub struct Site {
 }
 
 impl Site {
-    /// A new directory and two free ports.
+    /// Creates a site with a new temporary directory and two free ports.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be created or no ports are free.
     pub fn new(name: &str) -> io::Result<Site> {
         let [client, peer] = free_ports()?;
         Ok(Site { scratch: Scratch::new(name)?, client, peer })
     }
 
-    /// The same kind of place around data that is already there, such as a copy.
+    /// Creates a site in an existing directory, for example one that holds a copied data directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no ports are free.
     pub fn around(scratch: Scratch) -> io::Result<Site> {
         let [client, peer] = free_ports()?;
         Ok(Site { scratch, client, peer })
     }
 
-    /// The directory that holds the data directory.
+    /// Returns the temporary directory that contains the data directory.
     pub fn scratch(&mut self) -> &mut Scratch {
         &mut self.scratch
     }
 
-    /// What `--data-dir` names.
+    /// Returns the value of `--data-dir`.
     pub fn data_dir(&self) -> PathBuf {
         self.scratch.path().join("data")
     }
 
-    /// The client port.
+    /// Returns the client address.
     pub fn client(&self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.client).into()
     }
 
-    /// The peer port.
+    /// Returns the peer address.
     pub fn peer(&self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.peer).into()
     }
 
-    /// The flags that put a server here.
+    /// Returns the flags that run a single-member cluster at this site.
     pub fn flags(&self) -> Vec<String> {
         let client = format!("http://{}", self.client());
         let peer = format!("http://{}", self.peer());
@@ -229,7 +254,7 @@ impl Site {
     }
 }
 
-/// A running server.
+/// A server process and its site. Dropping it kills the process and deletes the directory.
 #[derive(Debug)]
 pub struct Server {
     process: Process,
@@ -237,7 +262,13 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts `binary` in a new directory and waits until it is ready.
+    /// Starts `binary` at a new site with the additional `flags`, and waits until it is ready.
+    ///
+    /// If a port turns out to be in use, the start is retried with other ports.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the site cannot be created, or if the server exits or does not become ready in time.
     pub fn start(binary: &Binary, flags: &[&str]) -> Result<Server, StartError> {
         let mut attempt = 1;
         loop {
@@ -254,7 +285,12 @@ impl Server {
         }
     }
 
-    /// Starts `binary` at `site`, which comes back with the error if that fails.
+    /// Starts `binary` at `site` with the additional `flags`, and waits until it is ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server cannot be spawned, exits, or does not become ready in time. The site is returned
+    /// with the error.
     pub fn start_at(binary: &Binary, site: Site, flags: &[&str]) -> Result<Server, (StartError, Site)> {
         match launch(binary, &site, flags) {
             Ok(process) => Ok(Server { process, site }),
@@ -262,70 +298,98 @@ impl Server {
         }
     }
 
-    /// Starts `binary` at `site` and does not wait for it.
+    /// Starts `binary` at `site` without waiting for it to become ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process cannot be spawned.
     pub fn launch(binary: &Binary, site: Site, flags: &[&str]) -> io::Result<Server> {
         Ok(Server { process: spawn(binary, &site, flags)?, site })
     }
 
-    /// Starts `binary` with `args` and nothing else, whatever `site` would say, and does not wait for it.
+    /// Starts `binary` with exactly `args`, ignoring the flags of `site` and of `binary`. Does not wait for
+    /// it to become ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process cannot be spawned.
     pub fn launch_alone(binary: &Binary, site: Site, args: &[String]) -> io::Result<Server> {
         Ok(Server { process: binary.spawn(args)?, site })
     }
 
-    /// kill -9, then `binary` again on the same data and ports.
+    /// Kills the server with SIGKILL, starts `binary` at the same site, and waits until it is ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the old process cannot be killed or the new one does not become ready.
     pub fn kill_and_restart(&mut self, binary: &Binary) -> Result<(), StartError> {
         self.process.kill()?;
         self.process = launch(binary, &self.site, &[])?;
         Ok(())
     }
 
-    /// SIGTERM, then `binary` again on the same data and ports.
+    /// Stops the server with SIGTERM, starts `binary` at the same site, and waits until it is ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the old process does not exit within [`SERVER_STOP_TIMEOUT`] or the new one does not become
+    /// ready.
     pub fn restart(&mut self, binary: &Binary) -> Result<(), StartError> {
         if self.process.terminate()?.is_none() {
-            let text = format!("{} did not end within {STOP_MAX:?}", binary.name);
+            let text = format!("{} did not exit within {STOP_MAX:?} of SIGTERM", binary.name);
             return Err(io::Error::new(io::ErrorKind::TimedOut, text).into());
         }
         self.process = launch(binary, &self.site, &[])?;
         Ok(())
     }
 
-    /// The client port.
+    /// Returns the client address.
     pub fn client(&self) -> SocketAddr {
         self.site.client()
     }
 
-    /// Where it runs.
+    /// Returns the server's directory and ports.
     pub fn site(&self) -> &Site {
         &self.site
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.process.id()
     }
 
-    /// All lines it has written so far.
+    /// Returns all lines that the current process has written so far.
     pub fn log(&self) -> Vec<String> {
         self.process.lines()
     }
 
-    /// Waits until a line contains `text`.
+    /// Waits up to `limit` for a log line that contains `text`, and returns whether there is one.
     pub fn wait_for_line(&self, text: &str, limit: Duration) -> bool {
         self.process.wait_for_line(text, limit)
     }
 
-    /// Whether the process is still there.
+    /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         self.process.is_running()
     }
 
-    /// kill -9: nothing is flushed. The site stays.
+    /// Kills the server with SIGKILL, which gives it no chance to flush anything, and returns its site.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signal cannot be sent.
     pub fn kill(mut self) -> io::Result<Site> {
         self.process.kill()?;
         Ok(self.site)
     }
 
-    /// SIGTERM, then waits at most [`STOP_MAX`]: `None` is a process that did not end and was killed.
+    /// Stops the server with SIGTERM and returns its exit status and its site.
+    ///
+    /// The status is `None` if the process did not exit within [`SERVER_STOP_TIMEOUT`] and was killed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signal cannot be sent.
     pub fn terminate(mut self) -> io::Result<(Option<ExitStatus>, Site)> {
         let status = self.process.terminate()?;
         Ok((status, self.site))
@@ -352,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn output_and_status_are_collected() {
+    fn run_collects_output_and_exit_status() {
         let ended = shell().run(&["-c", "echo out; echo err >&2; exit 3"], STOP_MAX).unwrap();
         assert_eq!(ended.status.code(), Some(3));
         let mut output = ended.output;
@@ -361,14 +425,14 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_hangs_is_killed() {
+    fn run_kills_a_process_that_exceeds_its_time_limit() {
         let error = shell().run(&["-c", "exec sleep 60"], Duration::from_millis(50)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]
-    fn a_missing_program_names_the_cure() {
+    fn missing_program_error_includes_the_hint() {
         let error = Binary::at("x", Path::new("/nowhere/x"), "build it").unwrap_err();
-        assert_eq!(error.to_string(), "/nowhere/x is not there: build it");
+        assert_eq!(error.to_string(), "/nowhere/x does not exist: build it");
     }
 }

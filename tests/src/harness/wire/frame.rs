@@ -1,14 +1,15 @@
-//! Frames on a byte stream (RFC 9113 §4, §6): the nine-byte header and an opaque payload.
+//! Reads and writes HTTP/2 frames (RFC 9113 §4, §6) as a nine-byte header and an opaque payload.
 
 use std::io::{self, Read, Write};
 
-/// Frames larger than this are refused: we never raise SETTINGS_MAX_FRAME_SIZE, so nobody may send them.
+/// Maximum payload size of a received frame, in bytes. This client never raises SETTINGS_MAX_FRAME_SIZE above
+/// the default, so a larger frame is a protocol error.
 pub const FRAME_SIZE_MAX: usize = 16_384;
 const HEADER_LEN: usize = 9;
 
-/// Frame types (RFC 9113 §6).
+/// An HTTP/2 frame type (RFC 9113 §6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are the RFC's")]
+#[expect(missing_docs, reason = "the names come from the RFC")]
 pub enum FrameKind {
     Data,
     Headers,
@@ -23,8 +24,8 @@ pub enum FrameKind {
     Unknown(u8),
 }
 
-/// Frame flags (RFC 9113 §6).
-#[expect(missing_docs, reason = "the names are the RFC's")]
+/// HTTP/2 frame flags (RFC 9113 §6).
+#[expect(missing_docs, reason = "the names come from the RFC")]
 pub mod flag {
     pub const END_STREAM: u8 = 0x1;
     pub const ACK: u8 = 0x1;
@@ -33,37 +34,44 @@ pub mod flag {
     pub const PRIORITY: u8 = 0x20;
 }
 
-/// One frame.
+/// An HTTP/2 frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// Its type.
+    /// The frame type.
     pub kind: FrameKind,
-    /// Its flags.
+    /// A combination of the constants in [`flag`].
     pub flags: u8,
-    /// Its stream, 0 for the connection.
+    /// The stream ID, or 0 for a frame that applies to the whole connection.
     pub stream: u32,
-    /// What follows the header.
+    /// The bytes after the frame header, including any padding.
     pub payload: Vec<u8>,
 }
 
 impl Frame {
-    /// A frame of these parts.
+    /// Creates a frame without validating it.
     pub fn new(kind: FrameKind, flags: u8, stream: u32, payload: impl Into<Vec<u8>>) -> Frame {
         Frame { kind, flags, stream, payload: payload.into() }
     }
 
-    /// Whether `flag` is set.
+    /// Returns whether `flag` is set.
     pub fn has(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 
-    /// Reads one frame. Errors: the reader's own, and `InvalidData` for a frame larger than allowed.
+    /// Reads one frame.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reader's errors, or `InvalidData` if the payload is larger than 16,384 bytes.
     pub fn read(from: &mut impl Read) -> io::Result<Frame> {
         let mut header = [0; HEADER_LEN];
         from.read_exact(&mut header)?;
         let len = u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize;
         if len > FRAME_SIZE_MAX {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {len} bytes")));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("a frame of {len} bytes exceeds the maximum frame size"),
+            ));
         }
         let stream = u32::from_be_bytes([header[5], header[6], header[7], header[8]]) & 0x7fff_ffff;
         let mut payload = vec![0; len];
@@ -71,7 +79,11 @@ impl Frame {
         Ok(Frame { kind: kind_of(header[3]), flags: header[4], stream, payload })
     }
 
-    /// Writes it as it is, whatever its length: a judge may want to break the rules.
+    /// Writes the frame without checking its size, so that a test can send an invalid one.
+    ///
+    /// # Errors
+    ///
+    /// Returns the writer's errors.
     pub fn write(&self, to: &mut impl Write) -> io::Result<()> {
         let len = (self.payload.len() as u32).to_be_bytes();
         let stream = self.stream.to_be_bytes();
@@ -90,7 +102,11 @@ impl Frame {
         to.write_all(&self.payload)
     }
 
-    /// The payload of a DATA or HEADERS frame without padding and priority.
+    /// Returns the payload of a DATA or HEADERS frame without its padding and priority fields.
+    ///
+    /// # Errors
+    ///
+    /// Returns `InvalidData` if the payload is too short for those fields.
     pub fn content(&self) -> io::Result<&[u8]> {
         let mut rest = self.payload.as_slice();
         let mut padding = 0;
@@ -105,15 +121,19 @@ impl Frame {
         Ok(&rest[..len])
     }
 
-    /// The four bytes at `at`, as a number.
+    /// Returns the big-endian 32-bit integer at `offset` in the payload.
+    ///
+    /// # Errors
+    ///
+    /// Returns `InvalidData` if the payload is too short.
     pub fn word(&self, at: usize) -> io::Result<u32> {
         let bytes = self.payload.get(at..at + 4).ok_or_else(short)?;
-        Ok(u32::from_be_bytes(bytes.try_into().expect("four bytes")))
+        Ok(u32::from_be_bytes(bytes.try_into().expect("the slice has four bytes")))
     }
 }
 
 fn short() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "a frame shorter than its fields")
+    io::Error::new(io::ErrorKind::InvalidData, "the frame is too short for its fields")
 }
 
 const KINDS: [FrameKind; 10] = [
@@ -145,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_survive_the_trip() {
+    fn frames_round_trip() {
         for kind in KINDS.into_iter().chain([FrameKind::Unknown(77)]) {
             let frame = Frame::new(kind, flag::END_HEADERS, 7, *b"payload");
             let mut bytes = Vec::new();
@@ -155,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn padding_and_priority_are_taken_off() {
+    fn content_excludes_padding_and_priority() {
         let check = |kind, flags, payload: &[u8], expected: Option<&[u8]>| {
             let frame = Frame::new(kind, flags, 1, payload);
             assert_eq!(frame.content().ok(), expected, "{frame:?}");

@@ -1,4 +1,4 @@
-//! gRPC over HTTP/2, from the client's side: request headers, five-byte message prefixes, statuses.
+//! The client side of gRPC over HTTP/2: request headers, length-prefixed messages and statuses.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -7,23 +7,23 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 
-/// Bound on a gunzipped message: a judge should not be the one that a bomb hits.
+/// Maximum size of a decompressed message, in bytes. It protects the test from a decompression bomb.
 const MESSAGE_SIZE_MAX: u64 = 256 << 20;
 
-/// What a client sends on one stream: any headers, any bytes.
+/// The headers and body that a client sends on one stream. Neither has to be valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Header fields in order, pseudo-headers first.
+    /// The header fields in order, with pseudo-headers first.
     pub headers: Vec<(String, String)>,
-    /// DATA bytes. END_STREAM is on the last DATA frame, an empty one if there are no bytes: on a HEADERS frame
-    /// grpc-go does not notice it and waits for a message until the deadline.
+    /// The bytes sent in DATA frames.
     pub body: Vec<u8>,
-    /// Whether the client says that it is done.
+    /// Whether to set END_STREAM on the last DATA frame. If the body is empty, an empty DATA frame carries
+    /// it.
     pub end: bool,
 }
 
 impl Request {
-    /// A well-formed unary call.
+    /// Returns a well-formed unary call to the method at `path`.
     pub fn grpc(path: &str, message: &[u8]) -> Request {
         let headers = [
             (":method", "POST"),
@@ -37,7 +37,7 @@ impl Request {
         Request { headers: headers.into(), body: frame_message(message, false), end: true }
     }
 
-    /// A request for a page.
+    /// Returns a plain HTTP GET request for `path`.
     pub fn page(path: &str) -> Request {
         let headers =
             [(":method", "GET"), (":scheme", "https"), (":path", path), (":authority", "localhost")];
@@ -45,13 +45,13 @@ impl Request {
         Request { headers: headers.into(), body: Vec::new(), end: true }
     }
 
-    /// A request to the JSON gateway.
+    /// Returns a POST request for the JSON gateway with the body `text`.
     pub fn json(path: &str, text: &str) -> Request {
         let request = Request::page(path).with(":method", "POST").with("content-type", "application/json");
         Request { body: text.as_bytes().to_vec(), ..request }
     }
 
-    /// The same with header `name` replaced, or added if it is new.
+    /// Sets the header `name` to `value`, replacing an existing value.
     #[must_use]
     pub fn with(mut self, name: &str, value: &str) -> Request {
         match self.headers.iter_mut().find(|(known, _)| known == name) {
@@ -61,28 +61,28 @@ impl Request {
         self
     }
 
-    /// The same without header `name`.
+    /// Removes the header `name`.
     #[must_use]
     pub fn without(mut self, name: &str) -> Request {
         self.headers.retain(|(known, _)| known != name);
         self
     }
 
-    /// The same with these DATA bytes instead.
+    /// Replaces the body. No gRPC message prefix is added.
     #[must_use]
     pub fn with_body(mut self, body: impl Into<Vec<u8>>) -> Request {
         self.body = body.into();
         self
     }
 
-    /// The same with a deadline that the server sees.
+    /// Sets the `grpc-timeout` header, rounded down to milliseconds.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Request {
         self.with("grpc-timeout", &format!("{}m", timeout.as_millis()))
     }
 }
 
-/// `message` behind its prefix (flag, big-endian length).
+/// Prepends the five-byte gRPC prefix to `message`: the compressed flag and the big-endian length.
 pub fn frame_message(message: &[u8], compressed: bool) -> Vec<u8> {
     let mut framed = Vec::with_capacity(message.len() + 5);
     framed.push(u8::from(compressed));
@@ -91,33 +91,38 @@ pub fn frame_message(message: &[u8], compressed: bool) -> Vec<u8> {
     framed
 }
 
-/// `message` as gzip.
+/// Compresses `message` with gzip.
 pub fn compress(message: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    encoder.write_all(message).and_then(|()| encoder.finish()).expect("a Vec takes every byte")
+    encoder.write_all(message).and_then(|()| encoder.finish()).expect("writing to a Vec cannot fail")
 }
 
-/// One message of an answer.
+/// One gRPC message of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Whether its compressed flag was set.
+    /// Whether the message had its compressed flag set.
     pub compressed: bool,
-    /// Its bytes, decompressed.
+    /// The message bytes, after decompression.
     pub bytes: Vec<u8>,
 }
 
-/// Splits DATA bytes into messages. Errors: bytes that end within one, an unknown flag, broken gzip.
+/// Splits a body into gRPC messages and decompresses them.
+///
+/// # Errors
+///
+/// Fails if the body ends in the middle of a message, a flag is unknown, or gzip data is corrupt.
 pub fn messages(mut body: &[u8]) -> io::Result<Vec<Message>> {
     let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
     let mut messages = Vec::new();
     while let Some((&[flag, a, b, c, d], rest)) = body.split_first_chunk() {
         let len = u32::from_be_bytes([a, b, c, d]) as usize;
-        let bytes =
-            rest.get(..len).ok_or_else(|| invalid(format!("{len} announced, {} there", rest.len())))?;
+        let bytes = rest
+            .get(..len)
+            .ok_or_else(|| invalid(format!("truncated message: expected {len} bytes, got {}", rest.len())))?;
         let bytes = match flag {
             0 => bytes.to_vec(),
             1 => decompress(bytes)?,
-            other => return Err(invalid(format!("message flag {other}"))),
+            other => return Err(invalid(format!("unknown message flag {other}"))),
         };
         messages.push(Message { compressed: flag == 1, bytes });
         body = &rest[len..];
@@ -134,17 +139,18 @@ fn decompress(bytes: &[u8]) -> io::Result<Vec<u8>> {
     Ok(out)
 }
 
-/// How a call ended.
+/// The gRPC status with which a call ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// The gRPC code number.
+    /// The numeric gRPC status code, where 0 is OK.
     pub code: i32,
-    /// The text, percent-decoded.
+    /// The status message, after percent-decoding.
     pub message: String,
 }
 
 impl Status {
-    /// Reads `grpc-status` and `grpc-message` from a header block that has them.
+    /// Reads `grpc-status` and `grpc-message` from a header block. Returns `None` if there is no valid
+    /// status.
     pub fn from_headers(headers: &[(String, String)]) -> Option<Status> {
         let field =
             |wanted: &str| headers.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str());
@@ -185,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn statuses_are_percent_decoded() {
+    fn status_messages_are_percent_decoded() {
         let check = |message: &str, expected: &str| {
             let headers = [("grpc-status", "3"), ("grpc-message", message)]
                 .map(|(name, value)| (name.to_owned(), value.to_owned()));

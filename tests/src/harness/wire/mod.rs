@@ -1,6 +1,8 @@
-//! A small HTTP/2 client that can also misbehave: it sends exactly the headers and bytes it is told to, and
-//! reports exactly what comes back. It is written for clarity of evidence, not for speed, and shares nothing with
-//! the server's own HTTP/2 (RFC 9113, RFC 7541).
+//! A minimal HTTP/2 and gRPC client that can also violate the protocols.
+//!
+//! It sends exactly the headers and bytes that it is given and reports exactly what it receives, down to the
+//! sequence of frames. It favours simplicity over speed and shares no code with the server's HTTP/2
+//! implementation. See RFC 9113 (HTTP/2) and RFC 7541 (HPACK).
 
 mod conn;
 mod frame;

@@ -1,10 +1,14 @@
-//! Whether what clients were told can have happened: linearizability without a search, because every answer carries a
-//! revision.
+//! Checks linearizability without a search, by using the revision that every response carries.
 //!
-//! The stored history gives the order. Each of its revisions must be one call's, whose bytes it holds; every answered call
-//! must be in it, at the revision that was told; every read must show exactly the state of its revision; and who began
-//! after another had ended must be later, or at least not earlier. What became of calls without an answer is read from
-//! the history too: they may take effect once, at any time after they began.
+//! The history stored by the members defines the order of writes. The checker verifies that:
+//!
+//! - each revision was written by exactly one call and holds that call's changes;
+//! - each acknowledged write is in the history at the revision that its response reported;
+//! - each read returned exactly the state at its revision;
+//! - a call that started after another had ended has a revision that is not lower, and is higher if it wrote.
+//!
+//! A write without a response is *indeterminate*. It may take effect at most once, at any time after it
+//! started, even in a later round. The history shows whether it did.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -16,16 +20,17 @@ use crate::process::model::{Change, apply};
 
 use super::load::{Ask, Call, Told};
 
-/// All events of each revision that has some.
+/// The watch events of each revision that changed a checked key.
 pub type History = BTreeMap<i64, Vec<Event>>;
 
-/// What earlier rounds have left.
+/// The linearizability checker, with the state that it carries from one round to the next.
 #[derive(Clone, Debug)]
 pub struct Past {
-    /// Newest revision that was judged.
+    /// The newest revision that has been verified.
     pub revision: i64,
+    /// The key-value pairs at `revision`.
     state: BTreeMap<Bytes, KeyValue>,
-    /// Writes without an answer that were not in the history yet.
+    /// The indeterminate writes that have not appeared in the history so far.
     open: Vec<Call>,
 }
 
@@ -35,14 +40,14 @@ impl Default for Past {
     }
 }
 
-/// How much was judged.
+/// Counts of the calls that were verified.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Judged {
-    /// Calls with an answer.
+    /// The number of calls that got a response.
     pub answered: usize,
-    /// Writes without one.
+    /// The number of writes that got no response. A write that stays pending is counted in every round.
     pub unanswered: usize,
-    /// Those of them that took effect.
+    /// The number of indeterminate writes that took effect.
     pub applied: usize,
 }
 
@@ -55,13 +60,18 @@ impl std::ops::AddAssign for Judged {
 }
 
 impl Past {
-    /// All pairs at its revision.
+    /// Returns the key-value pairs at the newest verified revision.
     pub fn state(&self) -> &BTreeMap<Bytes, KeyValue> {
         &self.state
     }
 
-    /// Judges `calls` by `history`, which goes from the revision after the past's to `newest`. Revisions in `elsewhere` are
-    /// of keys that are not judged. Errors: a sentence that says what cannot have happened.
+    /// Verifies `calls` against `history`, which covers the revisions after `self.revision` up to `newest`.
+    ///
+    /// `bulk_revisions` changed only keys outside the checked prefix, and therefore have no events.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the first violation.
     pub fn judge(
         &mut self,
         history: &History,
@@ -87,10 +97,10 @@ impl Past {
             if wrote && found != Some(told.revision) || !wrote && found.is_some() {
                 return Err(format!("{call:?} is in the history at {found:?}"));
             }
-            // A member that was away may know less than the past, to those who do not ask for the newest.
+            // A serializable read from a lagging member may return a revision of an earlier round.
             let may_be_old = matches!(call.ask, Ask::Read { serializable: true, .. });
             if told.revision > newest || told.revision < first && !may_be_old {
-                return Err(format!("{call:?} was told a revision outside {first}..={newest}"));
+                return Err(format!("{call:?} got a revision outside {first}..={newest}"));
             }
         }
         effects.retain(|at, _| calls[*at].told.is_none());
@@ -99,15 +109,15 @@ impl Past {
         check_connections(&calls)?;
         let mut at = 0..;
         calls.retain(|call| {
-            let at = at.next().expect("endless");
+            let at = at.next().expect("the range is unbounded");
             call.told.is_none() && !call.ask.changes().is_empty() && !effects.contains_key(&at)
         });
         self.open = calls;
         Ok(judged)
     }
 
-    /// Goes through the history revision by revision, compares every event with the call that made it and every read with
-    /// the state; gives the revision of each call that took effect.
+    /// Replays the history, comparing each revision with the call that wrote it and each read with the state
+    /// at its revision. Returns the revision of each write that took effect, by its index in `calls`.
     fn replay(
         &mut self,
         history: &History,
@@ -131,8 +141,8 @@ impl Past {
                 Some(events) => {
                     let put = events.iter().find_map(|event| event.kv.as_ref().filter(|kv| kv.version > 0));
                     let writer = put.and_then(|kv| writers.get(&kv.value)).copied();
-                    let at = writer
-                        .ok_or_else(|| format!("revision {revision} was written by nobody: {events:?}"))?;
+                    let at =
+                        writer.ok_or_else(|| format!("revision {revision} matches no call: {events:?}"))?;
                     if let Some(before) = effects.insert(at, revision) {
                         let call = &calls[at];
                         return Err(format!("{call:?} took effect at {before} and again at {revision}"));
@@ -148,12 +158,12 @@ impl Past {
         Ok(effects)
     }
 
-    /// Carries out `call` and compares what that gives with what was stored.
+    /// Applies `call` to the state, and compares the resulting events with the stored `events`.
     fn follow(&mut self, revision: i64, events: &[Event], call: &Call) -> Result<(), String> {
         if let Ask::Swap(change, from) = &call.ask {
             let found = self.state.get(&change.key).map_or(0, |kv| kv.mod_revision);
             if found != *from {
-                return Err(format!("{call:?} took effect at {revision}, where the key was of {found}"));
+                return Err(format!("{call:?} took effect at {revision}, but the mod revision was {found}"));
             }
         }
         let mut expected = Vec::new();
@@ -164,13 +174,13 @@ impl Past {
         }
         let stored: Vec<Event> = events.to_vec();
         if stored != expected {
-            return Err(format!("revision {revision} holds {stored:?}, should be {expected:?} of {call:?}"));
+            return Err(format!("revision {revision} holds {stored:?}, but {call:?} implies {expected:?}"));
         }
         Ok(())
     }
 }
 
-/// What a watcher is told of a change; nothing of a deletion of what is not there.
+/// Returns the watch event for `change`, given the state after it. Deleting a missing key produces no event.
 fn event(
     change: &Change,
     revision: i64,
@@ -188,7 +198,7 @@ fn event(
     Some(Event { r#type: kind as i32, kv: Some(kv), prev_kv: before })
 }
 
-/// Compares what was read with `state`, which is that of the revision that was told.
+/// Compares the results of `reads` with `state`, which is the state at the revision that they reported.
 fn check_reads(state: &BTreeMap<Bytes, KeyValue>, reads: Option<&Vec<&Call>>) -> Result<(), String> {
     for call in reads.into_iter().flatten() {
         let Some(Told { kvs, succeeded, .. }) = &call.told else { continue };
@@ -198,7 +208,7 @@ fn check_reads(state: &BTreeMap<Bytes, KeyValue>, reads: Option<&Vec<&Call>>) ->
             Ask::Swap(change, from) if !succeeded => {
                 let found = state.get(&change.key).cloned();
                 if found.as_ref().map_or(0, |kv| kv.mod_revision) == *from {
-                    return Err(format!("{call:?} was refused, and the condition held"));
+                    return Err(format!("{call:?} failed although the condition held"));
                 }
                 found.into_iter().collect()
             }
@@ -211,8 +221,11 @@ fn check_reads(state: &BTreeMap<Bytes, KeyValue>, reads: Option<&Vec<&Call>>) ->
     Ok(())
 }
 
-/// Who began after another had ended is not earlier, and later if it wrote. `calls` are in the order of their beginning;
-/// `effects` has the revisions of writes without an answer.
+/// Checks real-time order: a call that started after another had ended must not have a lower revision, and
+/// must have a higher one if it wrote.
+///
+/// `calls` must be sorted by start time. `effects` holds the revisions of the indeterminate writes that took
+/// effect.
 fn check_real_time(calls: &[Call], effects: &HashMap<usize, i64>) -> Result<(), String> {
     let mut ends: Vec<(u64, i64, usize)> = Vec::new();
     for (at, call) in calls.iter().enumerate() {
@@ -220,7 +233,7 @@ fn check_real_time(calls: &[Call], effects: &HashMap<usize, i64>) -> Result<(), 
     }
     ends.sort_unstable();
     let mut ends = ends.into_iter().peekable();
-    // The newest revision that was told before now, and to whom.
+    // The highest revision returned before the current call started, and the index of the call that got it.
     let mut seen = (0, 0);
     for (at, call) in calls.iter().enumerate() {
         while let Some((_, revision, by)) = ends.next_if(|(ended, ..)| *ended < call.begun) {
@@ -245,14 +258,14 @@ fn check_real_time(calls: &[Call], effects: &HashMap<usize, i64>) -> Result<(), 
     Ok(())
 }
 
-/// What one process tells one client never goes back.
+/// Checks that the revisions returned on each connection never decrease, even for serializable reads.
 fn check_connections(calls: &[Call]) -> Result<(), String> {
     let mut newest: HashMap<u64, i64> = HashMap::new();
     for call in calls {
         let Some(told) = &call.told else { continue };
         let seen = newest.entry(call.connection).or_default();
         if told.revision < *seen {
-            return Err(format!("{call:?} was told less than revision {seen}, which this connection knew"));
+            return Err(format!("{call:?} went back from revision {seen} on the same connection"));
         }
         *seen = told.revision;
     }
@@ -276,7 +289,7 @@ mod tests {
         KeyValue { key, value, create_revision: 2, mod_revision: revision, version, lease: 0 }
     }
 
-    /// "1" at revision 2, "2" at 3.
+    /// Returns a history that writes "1" at revision 2 and "2" at revision 3.
     fn history() -> History {
         let event = |kv: KeyValue, prev_kv| Event { kv: Some(kv), prev_kv, ..Event::default() };
         let (one, two) = (pair("1", 2, 1), pair("2", 3, 2));
@@ -292,7 +305,8 @@ mod tests {
         call(times, Ask::Read { key: Some(key()), serializable: false }, Some((revision, kvs)))
     }
 
-    /// The two writes, the second without an answer if `unanswered`, and `more`.
+    /// Verifies the two writes of [`history`] together with `more`. If `indeterminate` is set, the second
+    /// write has no response.
     fn judge(unanswered: bool, more: Vec<Call>) -> Result<Judged, String> {
         let second = (!unanswered).then(|| (3, Vec::new()));
         let calls = [
@@ -304,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_have_happened_passes() {
+    fn linearizable_calls_are_accepted() {
         for unanswered in [false, true] {
             let judged = judge(
                 unanswered,
@@ -319,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_is_found() {
+    fn each_kind_of_violation_is_detected() {
         let check = |unanswered: bool, call: Call, expected: &str| {
             let found = judge(unanswered, vec![call]).unwrap_err();
             assert!(found.contains(expected), "{found}");
@@ -334,20 +348,20 @@ mod tests {
         check(true, call((50, 60), Ask::Write(vec![put("3")]), Some((4, vec![]))), "in the history at None");
         check(false, swap(3, 3, false), "the condition held");
         check(false, swap(3, 4, true), "in the history at None");
-        // The write without an answer cannot have come before it was asked for.
+        // An indeterminate write cannot take effect before it started.
         check(true, read((21, 25), 3, vec![pair("2", 3, 2)]), "before it began");
     }
 
     #[test]
-    fn a_history_must_be_whole_and_written_by_calls() {
+    fn history_with_a_gap_or_an_unknown_write_is_rejected() {
         let calls = [call((10, 20), Ask::Write(vec![put("1")]), Some((2, Vec::new())))];
         let judge = |history, newest| Past::default().judge(&history, newest, &BTreeSet::new(), &calls);
-        assert!(judge(history(), 3).unwrap_err().contains("written by nobody"));
+        assert!(judge(history(), 3).unwrap_err().contains("matches no call"));
         assert!(judge(history().split_off(&3), 3).unwrap_err().contains("no events"));
     }
 
     #[test]
-    fn a_write_without_an_answer_may_come_rounds_later() {
+    fn indeterminate_write_may_take_effect_in_a_later_round() {
         let mut past = Past::default();
         let calls = [
             call((10, 20), Ask::Write(vec![put("1")]), Some((2, Vec::new()))),

@@ -1,9 +1,9 @@
-//! Clocks that are wrong, each member's in its own way. libfaketime stands between a process and the kernel's.
+//! Gives members drifting or jumping clocks by preloading libfaketime.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// Where distributions put it.
+/// The paths at which Linux distributions install libfaketime.
 const LIBRARIES: [&str; 4] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
@@ -11,35 +11,40 @@ const LIBRARIES: [&str; 4] = [
     "/usr/lib/faketime/libfaketimeMT.so.1",
 ];
 
-/// What makes clocks wrong.
+/// Builds launcher commands that start a member with a wrong clock.
 #[derive(Debug)]
 pub struct Clocks {
     library: &'static str,
-    /// Says how far the date is off.
+    /// The file from which libfaketime reads the offset of the wall clock.
     file: PathBuf,
 }
 
 impl Clocks {
-    /// With a file in `dir`; none if libfaketime is not installed.
+    /// Locates libfaketime, or returns `None` if it is not installed. The offset file is created in `dir`.
     pub fn find(dir: &Path) -> Option<Clocks> {
         let library = LIBRARIES.into_iter().find(|library| Path::new(library).exists())?;
         Some(Clocks { library, file: dir.join("date") })
     }
 
-    /// A launcher under which all clocks go `rate` times as fast.
+    /// Returns a launcher under which all clocks run at `rate` times the real speed.
     pub fn drifting(&self, rate: f64) -> Vec<String> {
         self.launcher([format!("FAKETIME=+0 x{rate}")])
     }
 
-    /// A launcher under which the date follows [`Clocks::jump`]. Time since the boot does not, as when NTP steps a clock.
+    /// Returns a launcher under which the wall clock follows [`Clocks::jump`]. The monotonic clock is
+    /// unaffected, as when NTP steps the time.
     pub fn jumping(&self) -> Vec<String> {
         let file = format!("FAKETIME_TIMESTAMP_FILE={}", self.file.display());
         self.launcher([file, "FAKETIME_NO_CACHE=1".to_owned(), "FAKETIME_DONT_FAKE_MONOTONIC=1".to_owned()])
     }
 
-    /// From now on the date is so many hours ahead.
+    /// Sets the wall clock to `hours` ahead of the real time, or behind it if `hours` is negative.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the offset file cannot be written.
     pub fn jump(&self, hours: i32) -> io::Result<()> {
-        // Nobody reads half of it.
+        // Replace the file atomically, so that a member never reads a partial offset.
         let next = self.file.with_extension("next");
         fs::write(&next, format!("{hours:+}h\n"))?;
         fs::rename(next, &self.file)

@@ -1,7 +1,8 @@
-//! A disk of one member's own: a file system in a file, which can be filled up or fail, and whose writes can be made to wait.
+//! A dedicated disk for one member: an ext4 file system on a loop device that can be filled, failed or
+//! throttled.
 //!
-//! Waiting is the kernel's: a control group (version 1 or 2) may have so many writes a second on this device. On a shared
-//! one it would hold up the journal, and with it everybody else.
+//! Throttling uses a cgroup (v1 or v2) that limits write operations per second on the device. It needs a
+//! dedicated device, because on a shared file system it would stall the journal and with it every process.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,31 +13,39 @@ use rustix::io::Errno;
 
 use crate::harness::network::run;
 
-/// Room for a log, its next file, the store, another one's state on its way, and what is made of that.
+/// The size of the file system. It must hold the WAL with its next segment, the store, an incoming Raft
+/// snapshot, and the store that is built from that snapshot.
 const SIZE_BYTES: u64 = 1 << 30;
 const BLOCK_BYTES: u64 = 4096;
 const FILLER: &str = "filler";
-/// Where control groups that count writes are, by version, and how the limit is said.
+/// For cgroup v1 and v2: the mount point, the file that limits write operations, and the key before the
+/// limit.
 const GROUPS: [(&str, &str, &str); 2] = [
     ("/sys/fs/cgroup/blkio", "blkio.throttle.write_iops_device", ""),
     ("/sys/fs/cgroup", "io.max", "wiops="),
 ];
 
-/// The file system, unmounted when dropped.
+/// A mounted file system in an image file. It is unmounted on drop.
 #[derive(Debug)]
 pub struct Disk {
     dir: PathBuf,
-    /// The group, the file that limits it, and how.
+    /// The throttling cgroup, the name of its limit file, and the text to write before the limit.
     slow: Option<(PathBuf, &'static str, String)>,
 }
 
 impl Disk {
-    /// Makes one and mounts it at `dir`. A program that is killed leaves it there, unless its mounts are its own.
+    /// Creates the file system and mounts it at `dir`.
+    ///
+    /// If this process is killed, the mount remains unless the process has a private mount namespace.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the image cannot be created or mounted, for example without root privileges.
     pub fn mount(dir: &Path) -> io::Result<Disk> {
         let image = dir.with_extension("img");
         File::create(&image)?.set_len(SIZE_BYTES)?;
         let (image, at) = (image.display().to_string(), dir.display().to_string());
-        // No blocks are kept for root, who would fill them last.
+        // Reserve no blocks for root, so that the disk is equally full for every user.
         run("mkfs.ext4", &["-q", "-F", "-m", "0", &image])?;
         fs::create_dir_all(dir)?;
         run("mount", &["-o", "loop", &image, &at])?;
@@ -45,7 +54,7 @@ impl Disk {
         Ok(disk)
     }
 
-    /// A control group for this disk, if the kernel has a kind that can limit it.
+    /// Creates a cgroup that can throttle this disk, if the kernel supports one.
     fn group(&self) -> io::Result<Option<(PathBuf, &'static str, String)>> {
         let mounts = fs::read_to_string("/proc/self/mounts")?;
         let at = self.dir.display().to_string();
@@ -68,7 +77,11 @@ impl Disk {
         Ok(None)
     }
 
-    /// Leaves no room.
+    /// Allocates all free space to a filler file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be created or extended for a reason other than a full disk.
     pub fn fill(&self) -> io::Result<()> {
         let filler = File::create(self.dir.join(FILLER))?;
         let (mut len, mut part) = (0, SIZE_BYTES);
@@ -82,33 +95,50 @@ impl Disk {
         Ok(())
     }
 
-    /// Gives the room back.
+    /// Frees the space that [`Disk::fill`] allocated.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the filler file cannot be removed.
     pub fn free(&self) -> io::Result<()> {
         fs::remove_file(self.dir.join(FILLER))
     }
 
-    /// From now on every write and every sync fails, as when ext4 has met an error of its disk.
+    /// Makes every later write and sync fail, as ext4 does after a device error.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file system cannot be remounted.
     pub fn fail(&self) -> io::Result<()> {
         run("mount", &["-o", "remount,abort", &self.dir.display().to_string()])
     }
 
-    /// Mounts it again, with what had reached the device. Nobody may have a file open there.
+    /// Recovers from [`Disk::fail`] by mounting the image again, with the data that had reached the device.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a process still has a file open on the disk, or if the image cannot be mounted.
     pub fn mend(&mut self) -> io::Result<()> {
         let (image, at) =
             (self.dir.with_extension("img").display().to_string(), self.dir.display().to_string());
         run("umount", &[&at])?;
         run("mount", &["-o", "loop", &image, &at])?;
-        // It may be another device now.
+        // The new mount may use a different loop device.
         self.slow = self.group()?;
         Ok(())
     }
 
-    /// Whether writes can be made to wait.
+    /// Returns whether the kernel can throttle writes to this disk.
     pub fn can_slow(&self) -> bool {
         self.slow.is_some()
     }
 
-    /// Lets the process `id` write so many times a second here; 0 for as often as it likes.
+    /// Limits the process `id` to `writes_per_second` write operations on this disk. Zero removes the limit.
+    /// Does nothing if throttling is unavailable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cgroup files cannot be written.
     pub fn slow(&self, id: u32, writes_per_second: u32) -> io::Result<()> {
         let Some((group, file, start)) = &self.slow else { return Ok(()) };
         let rate = match writes_per_second {
@@ -122,7 +152,8 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // What cannot be taken back goes with this program's mounts, or stays as an empty group.
+        // Errors are ignored. A remaining mount disappears with the mount namespace, and a remaining cgroup
+        // is empty.
         let _ = run("umount", &["-l", &self.dir.display().to_string()]);
         if let Some((group, ..)) = &self.slow {
             let _ = fs::remove_dir(group);

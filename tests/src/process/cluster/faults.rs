@@ -1,4 +1,5 @@
-//! What happens to members. Each fault is done to a cluster that serves, under load, and undone before the next.
+//! The faults of the cluster check. Each one is injected into a healthy cluster under load, and repaired
+//! before the next.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -7,87 +8,92 @@ use crate::harness::client::Client;
 use crate::harness::cluster::Cluster;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::Process;
-use crate::process::{Failure, answered, ensure, wait_until};
+use crate::process::{Failure, HANG_TIMEOUT, answered, ensure, wait_until};
 
 use super::clocks::Clocks;
 use super::disk::Disk;
 use super::load::{Load, Manner};
 
-/// How long most faults last: more than two of etcd's election timeouts.
+/// The duration of most faults. It is longer than two election timeouts.
 const HOLD: Duration = Duration::from_millis(2_500);
-/// How long a virtual machine may stand still when it is moved.
+/// The duration of a long pause, such as that of a virtual machine during migration.
 const LONG_HOLD: Duration = Duration::from_secs(30);
-/// How long a way that comes and goes is gone.
+/// The duration of each outage of a flapping link.
 const FLICKER: Duration = Duration::from_millis(60);
-/// A member whose disk fails has ended by then, and its writes in flight have.
-const ENDED_WITHIN: Duration = Duration::from_secs(10);
-/// Of a lease that outlasts wrong clocks, in seconds.
+/// The maximum wait for a member with a failed disk to exit, and for its writes in flight to finish.
+const ENDED_WITHIN: Duration = HANG_TIMEOUT;
+/// The TTL, in seconds, of the lease that must be unaffected by wrong clocks.
 const LEASE_TTL: i64 = 60;
-/// Writes a second that a slow disk does.
+/// The number of write operations per second that a slow disk allows.
 const SLOW_WRITES: u32 = 6;
-/// What fills the logs of members whose disk is full, however much they had laid out before.
+/// The size of each bulk value. Together the values exhaust any WAL space that a member on a full disk has
+/// preallocated.
 const BULK_LEN: usize = 1 << 20;
 const BULK_COUNT: usize = 160;
+/// The time after which no more bulk values are written.
 const BULK_WITHIN: Duration = Duration::from_secs(20);
-/// Keys of those values lie outside of what is judged.
+/// The key prefix of the bulk values. It lies outside the keys that the checker verifies.
 pub const BULK: &str = "bulk/";
 
-/// The member with a disk of its own.
+/// The name of the member that has the dedicated disk.
 pub const OWNER: &str = "m0";
 
-/// What some faults need, if the host has it.
+/// The optional host facilities that some faults need.
 #[derive(Debug)]
 pub struct Means {
-    /// The disk of [`OWNER`].
+    /// The dedicated disk of [`DISK_OWNER`], if one could be mounted.
     pub disk: Option<Disk>,
-    /// Wrong clocks.
+    /// The clock manipulation, if libfaketime is installed.
     pub clocks: Option<Clocks>,
 }
 
-/// One kind of trouble.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// kill -9 of the leader, which comes back after a while.
+    /// The leader is killed with SIGKILL and restarted after a delay.
     KillLeader,
-    /// The same with another member.
+    /// A follower is killed with SIGKILL and restarted after a delay.
     KillFollower,
-    /// kill -9 of all at once.
+    /// All members are killed with SIGKILL and then restarted.
     KillAll,
-    /// SIGSTOP, later SIGCONT.
+    /// The leader is paused with SIGSTOP and resumed with SIGCONT.
     PauseLeader,
-    /// The same, for longer than any request or connection waits.
+    /// The leader is paused for longer than any request or connection timeout.
     FreezeLeader,
-    /// The leader's date jumps by hours; the clocks of the others go a tenth fast and a tenth slow.
+    /// The leader's wall clock jumps by hours, while one follower's clock runs 10% fast and the other's 10%
+    /// slow.
     WrongClocks,
-    /// One way after the other loses packets for a moment, and connections between members are reset.
+    /// Each link between members drops packets briefly in turn, and some connections are reset.
     Flicker,
-    /// The leader and the others do not reach each other; clients reach all.
+    /// The leader is partitioned from the followers. Clients can still reach every member.
     CutLeader,
-    /// What the leader sends to members is lost.
+    /// Packets from the leader to the followers are dropped.
     MuteLeader,
-    /// What members send to the leader is lost.
+    /// Packets from the followers to the leader are dropped.
     DeafLeader,
-    /// One way between two followers is cut; nobody may notice.
+    /// Packets from one follower to the other are dropped. Clients must not notice.
     CutFollowers,
-    /// SIGTERM and a new start, one member after the other.
+    /// The members are stopped with SIGTERM and restarted, one at a time.
     RollingRestart,
-    /// A member is removed, and another takes its place with nothing.
+    /// A follower is removed and replaced by a new member with an empty data directory.
     Replace,
-    /// Two members come, then two of the old ones go, the leader with them if it is one.
+    /// Two members are added, and then two old ones are removed, possibly including the leader.
     Exchange,
-    /// A learner comes and is promoted, with a leader killed before and after; then another member goes.
+    /// A learner is added, killed, and promoted, with a leader kill before and after the promotion. An old
+    /// member is then removed.
     Promote,
-    /// No room on a member's disk; room again, and a new process if the old one ended.
+    /// A member's disk is filled and later freed. The member is restarted if it has exited.
     FullDisk,
-    /// The same with the leader's.
+    /// The leader's disk is filled and later freed.
     FullLeader,
-    /// The leader's disk does a few writes a second.
+    /// The leader's disk is throttled to a few writes per second.
     SlowLeader,
-    /// The leader's disk fails every write and sync. It must end, and comes back when the disk does.
+    /// Every write and sync on the leader's disk fails. The leader must exit, and is restarted on the
+    /// repaired disk.
     FailingLeader,
 }
 
-/// All of them, in the order of the short run.
+/// All faults, in the order in which they first run.
 pub const FAULTS: [Fault; 19] = [
     Fault::KillLeader,
     Fault::CutFollowers,
@@ -111,22 +117,22 @@ pub const FAULTS: [Fault; 19] = [
 ];
 
 impl Fault {
-    /// What reports call it.
+    /// Returns the name that appears in reports and that `--only` matches.
     pub fn name(self) -> &'static str {
         match self {
             Fault::KillLeader => "leader killed",
             Fault::KillFollower => "follower killed",
             Fault::KillAll => "all killed",
-            Fault::PauseLeader => "leader stopped and continued",
+            Fault::PauseLeader => "leader paused",
             Fault::FreezeLeader => "leader frozen for 30 s",
             Fault::WrongClocks => "clocks wrong",
             Fault::Flicker => "packets and connections lost",
-            Fault::Promote => "learner promoted amid kills",
+            Fault::Promote => "learner promoted during kills",
             Fault::FailingLeader => "leader's disk failing",
-            Fault::CutLeader => "leader cut off",
-            Fault::MuteLeader => "leader not heard",
-            Fault::DeafLeader => "leader hears nobody",
-            Fault::CutFollowers => "one way cut between followers",
+            Fault::CutLeader => "leader partitioned",
+            Fault::MuteLeader => "leader cannot send",
+            Fault::DeafLeader => "leader cannot receive",
+            Fault::CutFollowers => "one-way follower partition",
             Fault::RollingRestart => "rolling restart",
             Fault::Replace => "member replaced",
             Fault::Exchange => "3 to 5 to 3 members",
@@ -136,7 +142,7 @@ impl Fault {
         }
     }
 
-    /// Whether it needs ways that can be cut.
+    /// Returns whether the fault needs a network whose links can be cut.
     pub fn cuts(self) -> bool {
         matches!(
             self,
@@ -144,22 +150,24 @@ impl Fault {
         )
     }
 
-    /// Whether it needs a disk of a member's own.
+    /// Returns whether the fault needs the dedicated disk.
     pub fn needs_disk(self) -> bool {
         matches!(self, Fault::FullDisk | Fault::FullLeader | Fault::SlowLeader | Fault::FailingLeader)
     }
 
-    /// Whether users may not notice more than one failed try of a call: operators do this to a cluster all the time.
+    /// Returns whether the fault is routine in production, so that a call must succeed after at most one
+    /// retry.
     pub fn is_routine(self) -> bool {
         matches!(self, Fault::RollingRestart | Fault::Replace | Fault::Exchange | Fault::CutFollowers)
     }
 
-    /// Whether it is left to long runs: changes of members wait until etcd has seen all for five seconds.
+    /// Returns whether the fault is too slow for a default run. A membership change, for example, waits until
+    /// all members have been connected for five seconds.
     pub fn is_long(self) -> bool {
         matches!(self, Fault::Exchange | Fault::Promote | Fault::FreezeLeader)
     }
 
-    /// Who asks meanwhile, starting with the first member.
+    /// Returns the retry policy of each client during this fault.
     pub fn manners(self) -> Vec<Manner> {
         use Manner::{Faithful, Nimble, Retrying};
         if self.is_routine() {
@@ -168,7 +176,15 @@ impl Fault {
         vec![Faithful, Faithful, Faithful, Nimble, Nimble, Nimble, Nimble, Nimble]
     }
 
-    /// Does it and undoes it.
+    /// Injects the fault and then repairs it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the fault cannot be injected or the cluster does not react as required.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `tools` lacks the disk or the clocks that the fault needs.
     pub fn happen(self, cluster: &mut Cluster, means: &mut Means, load: &Load) -> Result<(), Failure> {
         let disk = means.disk.as_mut();
         match self {
@@ -191,7 +207,9 @@ impl Fault {
                 thread::sleep(if self == Fault::PauseLeader { HOLD } else { LONG_HOLD });
                 Ok(cluster.pause(leader, false)?)
             }
-            Fault::WrongClocks => set_clocks_wrong(cluster, means.clocks.as_ref().expect("asked before")),
+            Fault::WrongClocks => {
+                set_clocks_wrong(cluster, means.clocks.as_ref().expect("the fault needs libfaketime"))
+            }
             Fault::Flicker => flicker(cluster),
             Fault::CutLeader | Fault::MuteLeader | Fault::DeafLeader | Fault::CutFollowers => {
                 self.cut(cluster)
@@ -217,7 +235,7 @@ impl Fault {
             }
             Fault::Promote => {
                 let learner = cluster.admit(None, true)?;
-                // It asks the others who the members are, and would end if nobody answered.
+                // A new member fetches the member list from its peers, and would exit if they were down.
                 cluster.wait_ready(learner)?;
                 kill_and_start(cluster, learner)?;
                 kill_and_start(cluster, cluster.wait_leader()?)?;
@@ -225,9 +243,9 @@ impl Fault {
                 kill_and_start(cluster, cluster.wait_leader()?)?;
                 remove_oldest(cluster, load)
             }
-            Fault::FailingLeader => fail_disk(cluster, disk.expect("asked before")),
+            Fault::FailingLeader => fail_disk(cluster, disk.expect("the fault needs a dedicated disk")),
             Fault::FullDisk | Fault::FullLeader => {
-                let disk = disk.expect("asked before");
+                let disk = disk.expect("the fault needs a dedicated disk");
                 let at = owner(cluster);
                 if self == Fault::FullLeader {
                     lead(cluster, at)?;
@@ -235,21 +253,21 @@ impl Fault {
                 disk.fill()?;
                 write_bulk(cluster)?;
                 disk.free()?;
-                // A server may end when it cannot write, or go on; it may not lose anything.
+                // A server may either exit or keep running on a full disk, but must not lose data.
                 let goes_on = cluster.members()[at].process().is_some_and(Process::is_running);
                 if !goes_on {
                     start(cluster, at)?;
                 }
                 let alarms = cluster.lower_alarms()?;
-                let what = if goes_on { "went on" } else { "ended" };
-                println!("cluster: without room {OWNER} {what}; alarms that stopped all writes: {alarms}");
+                let what = if goes_on { "kept running" } else { "exited" };
+                println!("cluster: {OWNER} {what} on a full disk; alarms that blocked writes: {alarms}");
                 Ok(())
             }
             Fault::SlowLeader => {
-                let disk = disk.expect("asked before");
+                let disk = disk.expect("the fault needs a dedicated disk");
                 let at = owner(cluster);
                 lead(cluster, at)?;
-                let id = cluster.members()[at].process().expect("it was started").id();
+                let id = cluster.members()[at].process().expect("the member is running").id();
                 disk.slow(id, SLOW_WRITES)?;
                 thread::sleep(HOLD);
                 Ok(disk.slow(id, 0)?)
@@ -279,14 +297,18 @@ impl Fault {
     }
 }
 
-/// A member that does not lead.
+/// Returns the index of a follower.
 fn other(cluster: &mut Cluster, leader: usize) -> usize {
     (leader + 1) % cluster.members().len()
 }
 
-/// Where the one is that has a disk of its own.
+/// Returns the index of the member with the dedicated disk.
 fn owner(cluster: &mut Cluster) -> usize {
-    cluster.members().iter().position(|member| member.name == OWNER).expect("it is never taken away for good")
+    cluster
+        .members()
+        .iter()
+        .position(|member| member.name == OWNER)
+        .expect("the disk owner is always a member")
 }
 
 fn start(cluster: &mut Cluster, at: usize) -> Result<(), Failure> {
@@ -299,7 +321,7 @@ fn kill_and_start(cluster: &mut Cluster, at: usize) -> Result<(), Failure> {
     start(cluster, at)
 }
 
-/// SIGTERM, and a new start by way of `launcher`.
+/// Stops a member with SIGTERM, starts it through `launcher`, and waits until it has caught up.
 fn restart(cluster: &mut Cluster, at: usize, launcher: &[String]) -> Result<(), Failure> {
     cluster.stop(at)?;
     cluster.launch_by(at, launcher)?;
@@ -307,17 +329,21 @@ fn restart(cluster: &mut Cluster, at: usize, launcher: &[String]) -> Result<(), 
     Ok(cluster.wait_applied(0)?)
 }
 
-/// Of those who have no disk of their own.
+/// Removes the oldest member other than the one with the dedicated disk.
 fn remove_oldest(cluster: &mut Cluster, load: &Load) -> Result<(), Failure> {
-    let old = cluster.members().iter().position(|member| member.name != OWNER).expect("there are several");
-    // Nobody turns to a member of which it is known that it goes.
+    let old = cluster
+        .members()
+        .iter()
+        .position(|member| member.name != OWNER)
+        .expect("the cluster has several members");
+    // Take the member out of the clients' endpoints first, as an operator would.
     let mut left = cluster.clients();
     left.remove(old);
     load.tell(left);
     Ok(cluster.remove(old).map(drop)?)
 }
 
-/// A lease must neither end by it nor get more time.
+/// Restarts the members with wrong clocks, and checks that a clock jump neither shortens nor extends a lease.
 fn set_clocks_wrong(cluster: &mut Cluster, clocks: &Clocks) -> Result<(), Failure> {
     clocks.jump(0)?;
     let launchers = [clocks.jumping(), clocks.drifting(1.1), clocks.drifting(0.9)];
@@ -332,10 +358,10 @@ fn set_clocks_wrong(cluster: &mut Cluster, clocks: &Clocks) -> Result<(), Failur
         let ask = pb::LeaseTimeToLiveRequest { id: lease.id, keys: false };
         let told: pb::LeaseTimeToLiveResponse =
             answered(client.call("/etcdserverpb.Lease/LeaseTimeToLive", &ask))?;
-        // Seconds are rounded down, and a new leader would add an election timeout.
+        // The TTL is rounded down to seconds, and a new leader would add an election timeout.
         let due = LEASE_TTL - begun.elapsed().as_secs() as i64 - 1..=LEASE_TTL + 1;
         ensure(due.contains(&told.ttl), || {
-            format!("{hours} hours off, a lease has {} s, not {due:?}", told.ttl)
+            format!("after a jump of {hours} h the lease has {} s left, expected {due:?}", told.ttl)
         })?;
     }
     (0..launchers.len()).try_for_each(|at| restart(cluster, at, &[]))
@@ -346,7 +372,8 @@ fn flicker(cluster: &mut Cluster) -> Result<(), Failure> {
     let ways = places.iter().flat_map(|from| places.iter().map(move |to| (from, to)));
     let ways = ways.filter(|(from, to)| from.peer != to.peer).cycle();
     let (network, begun) = (cluster.network(), Instant::now());
-    // Five and the six ways have no common divisor.
+    // Every fifth outage also resets the connections. Five and the six links are coprime, so each link gets a
+    // reset in turn.
     for ((from, to), step) in ways.zip((0..5).cycle()).take_while(|_| begun.elapsed() < HOLD * 2) {
         network.cut(from, to)?;
         thread::sleep(FLICKER);
@@ -362,10 +389,12 @@ fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<(), Failure> {
     let at = owner(cluster);
     lead(cluster, at)?;
     disk.fail()?;
-    let process = cluster.members()[at].process().expect("it was started");
+    let process = cluster.members()[at].process().expect("the member is running");
     let code = process.wait(ENDED_WITHIN)?.and_then(|status| status.code());
     let says_why = process.wait_for_line(r#""level":"fatal""#, ENDED_WITHIN);
-    ensure(code == Some(1) && says_why, || format!("it ended with {code:?}: {:?}", process.lines().last()))?;
+    ensure(code == Some(1) && says_why, || {
+        format!("expected a fatal error, got exit code {code:?}: {:?}", process.lines().last())
+    })?;
     let mut mended = Ok(());
     wait_until(ENDED_WITHIN, || {
         mended = disk.mend();
@@ -375,22 +404,22 @@ fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<(), Failure> {
     start(cluster, at)
 }
 
-/// Makes a member the leader.
+/// Transfers leadership to the member with the given index.
 fn lead(cluster: &Cluster, at: usize) -> Result<(), Failure> {
-    let deadline = Instant::now() + HOLD * 4;
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let leader = cluster.wait_leader()?;
         if leader == at {
             return Ok(());
         }
         if Instant::now() > deadline {
-            return Err(Failure::Wrong("leadership was not handed over".to_owned()));
+            return Err(Failure::Wrong("the leader transfer did not succeed".to_owned()));
         }
         cluster.move_leader(leader, at)?;
     }
 }
 
-/// Writes until the owner has ended for want of room, or has had more than its disk holds.
+/// Writes bulk values until all are written, the disk owner exits, or `BULK_DURATION_MAX` has passed.
 fn write_bulk(cluster: &mut Cluster) -> Result<(), Failure> {
     let (members, at) = (cluster.clients(), owner(cluster));
     let value = vec![b'b'; BULK_LEN];
@@ -404,7 +433,7 @@ fn write_bulk(cluster: &mut Cluster) -> Result<(), Failure> {
             member += 1;
             client = Client::open(members[member % members.len()]).ok();
         }
-        // What fails is no matter: the next one goes to another member.
+        // Failures are expected. The next put goes to another member.
         let key = format!("{BULK}{written}");
         let answer = client.as_mut().map(|client| client.put(key.as_bytes(), &value));
         if !matches!(answer, Some(Ok(Ok(_)))) {

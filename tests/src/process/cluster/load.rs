@@ -1,5 +1,7 @@
-//! Clients at work on a few keys through all members, and an account of every call: what was asked, from when to when, and
-//! what was told.
+//! The client load of the cluster check.
+//!
+//! Clients read and write a few keys through all members. They record the operation, start time, end time and
+//! outcome of every call for the linearizability checkers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,53 +23,55 @@ use crate::process::monotonic_ns;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;
 
-/// All keys of the clients lie below.
-pub const PREFIX: &str = "judged/";
-/// The end of that range.
-pub const PREFIX_END: &str = "judged0";
-/// Few, so that clients meet.
+/// The prefix of all keys that the clients use.
+pub const PREFIX: &str = "checked/";
+/// The exclusive end of the range of [`PREFIX`].
+pub const PREFIX_END: &str = "checked0";
+/// The number of keys. It is small, so that clients conflict often.
 const KEYS: u64 = 12;
-/// Between two calls of a client: the load is bounded whatever the server can do.
+/// The delay between the calls of a client. It bounds the load regardless of the server's speed.
 const PAUSE: Duration = Duration::from_millis(8);
-/// After an error, so that a dead member is not asked in a loop.
+/// The delay after an error, so that a client does not spin on a dead member.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(20);
-/// How long who moves on soon waits for an answer.
+/// The timeout of a [`RetryPolicy::FastFailover`] client.
 const IMPATIENCE: Duration = Duration::from_millis(500);
-/// Longer than etcd's own request timeout of 7 s.
+/// The timeout of the other clients. It is longer than etcd's request timeout of 7 s.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Members that do not listen, in a row.
+/// The maximum number of unreachable members that a client skips in one connection attempt.
 const PASSED_OVER_MAX: usize = 4;
 
-/// How a client takes errors.
+/// The way a client reacts to errors and slow responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Manner {
-    /// Stays with its member whatever happens, and waits long: it sees what a member says that was away.
+    /// Stays with one member and uses a long timeout. It observes what a member returns after an outage.
     Faithful,
-    /// Turns to the next member after half a second: it shows when the others serve.
+    /// Moves to the next member after half a second. It shows how soon the other members serve again.
     Nimble,
-    /// Waits long and tries another member after an error, as client libraries do: it shows what users see.
+    /// Uses a long timeout and moves to the next member after an error, as client libraries do. It shows what
+    /// users would see.
     Retrying,
 }
 
-/// What was asked.
+/// The operation that a call requests.
 #[derive(Clone, Debug)]
 pub enum Ask {
-    /// Some changes, the first of them a put of a value that no other call has.
+    /// A transaction of puts and deletes. The first change is a put of a unique value.
     Write(Vec<Change>),
-    /// The same put if the key's mod revision is this one, 0 for no key; else a read of the key.
+    /// A put of a unique value if the key has the given mod revision (0 if it must not exist), and otherwise
+    /// a read of the key.
     Swap(Change, i64),
-    /// One key or all, at once from what the member has if `serializable`.
+    /// A read of one key or of all keys.
     Read {
-        /// None for all.
+        /// The key to read, or `None` for all keys.
         key: Option<Bytes>,
-        /// Whether it may be old.
+        /// Whether the member may respond from its local state, which can be stale.
         serializable: bool,
     },
 }
 
 impl Ask {
-    /// What it would change.
+    /// Returns the changes that the operation makes if it succeeds.
     pub fn changes(&self) -> &[Change] {
         match self {
             Ask::Write(changes) => changes,
@@ -77,46 +81,46 @@ impl Ask {
     }
 }
 
-/// What was answered.
+/// The contents of a successful response.
 #[derive(Clone, Debug)]
 pub struct Told {
-    /// Of the header.
+    /// The revision in the response header.
     pub revision: i64,
-    /// Whether a condition held; true if there was none.
+    /// Whether the compare succeeded. It is true for operations without a compare.
     pub succeeded: bool,
-    /// Pairs that were read.
+    /// The key-value pairs that were read.
     pub kvs: Vec<KeyValue>,
 }
 
-/// One call.
+/// The record of one call.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// Whose.
+    /// The index of the client.
     pub client: usize,
-    /// Calls of one connection met one process.
+    /// An ID of the connection. All calls with the same ID went to the same server process.
     pub connection: u64,
-    /// In nanoseconds of CLOCK_MONOTONIC.
+    /// The start time, in nanoseconds of `CLOCK_MONOTONIC`.
     pub begun: u64,
-    /// When the answer was there, or the client gave up.
+    /// The time at which the response arrived or the client gave up, on the same clock.
     pub ended: u64,
-    /// The question.
+    /// The requested operation.
     pub ask: Ask,
-    /// The answer; none if there was an error, after which nobody knows.
+    /// The response, or `None` after an error, in which case the call may or may not have taken effect.
     pub told: Option<Told>,
 }
 
-/// What a client brings home.
+/// Everything that one client recorded in a round.
 #[derive(Debug, Default)]
 pub struct Account {
-    /// In the order asked.
+    /// The calls, in the order in which they were made.
     pub calls: Vec<Call>,
-    /// Errors that followed an error at once: what is left to a user after one retry.
+    /// The errors that directly followed another error. A user who retries once would still see them.
     pub failed_twice: Vec<String>,
-    /// An answer that no call may get.
+    /// A description of an error that no fault can explain, if there was one.
     pub wrong: Option<String>,
 }
 
-/// Clients at work.
+/// A set of running client threads.
 #[derive(Debug)]
 pub struct Load {
     shared: Arc<Shared>,
@@ -130,7 +134,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// The address of a member, by a number that only grows.
+    /// Returns the address of member `number`, modulo the current number of members.
     fn member(&self, number: usize) -> SocketAddr {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         members[number % members.len()]
@@ -138,7 +142,8 @@ impl Shared {
 }
 
 impl Load {
-    /// Starts a client for each of `manners`, the first with the first member, and so on; `round` makes values unique.
+    /// Starts one client for each of `policies`, assigned to the members round robin. `round` seeds the
+    /// clients and makes their values unique.
     pub fn start(members: Vec<SocketAddr>, manners: &[Manner], round: u64) -> Load {
         let shared = Arc::new(Shared { stop: AtomicBool::new(false), members: Mutex::new(members) });
         let workers = manners.iter().enumerate().map(|(number, &manner)| {
@@ -150,15 +155,15 @@ impl Load {
         Load { workers: workers.collect(), shared }
     }
 
-    /// Tells the clients who the members are now.
+    /// Replaces the clients' list of endpoints after a membership change.
     pub fn tell(&self, members: Vec<SocketAddr>) {
         *self.shared.members.lock().unwrap_or_else(PoisonError::into_inner) = members;
     }
 
-    /// Waits for the calls under way, and for all accounts.
+    /// Waits for the calls in flight, stops the clients, and returns their records.
     pub fn stop(self) -> Vec<Account> {
         self.shared.stop.store(true, Ordering::Relaxed);
-        self.workers.into_iter().map(|worker| worker.join().expect("a client does not panic")).collect()
+        self.workers.into_iter().map(|worker| worker.join().expect("a client thread panicked")).collect()
     }
 }
 
@@ -168,7 +173,7 @@ struct Worker {
     round: u64,
     sequence: u64,
     random: Random,
-    /// A key and its mod revision, as last read.
+    /// The key that was read last and its mod revision, for use in a compare-and-swap.
     seen: Option<(Bytes, i64)>,
 }
 
@@ -200,7 +205,7 @@ impl Worker {
             if let Some(told) = &told {
                 self.look_at(&ask, told);
             }
-            // Without a connection nothing was asked.
+            // Without a connection no request was sent, so there is no call to record.
             if client.is_some() {
                 let connection = (self.number as u64) << 32 | connections;
                 account.calls.push(Call { client: self.number, connection, begun, ended, ask, told });
@@ -213,13 +218,14 @@ impl Worker {
                 member += usize::from(self.manner != Manner::Faithful);
             }
             failed = error.is_some();
-            // The retry comes at once; after that nobody should be asked in a loop.
+            // Pause longer after an error, so that retries do not spin.
             thread::sleep(if failed { PAUSE_AFTER_ERROR } else { PAUSE });
         }
         account
     }
 
-    /// Connects. Who is not faithful passes over members that do not listen, as client libraries do.
+    /// Connects to a member. Unless the client is sticky, it skips unreachable members, as client libraries
+    /// do.
     fn open(&self, shared: &Shared, member: &mut usize) -> io::Result<Client> {
         let mut client = Client::open(shared.member(*member));
         for _ in 0..PASSED_OVER_MAX {
@@ -235,7 +241,7 @@ impl Worker {
         Ok(client)
     }
 
-    /// Remembers what a later swap can build on.
+    /// Remembers the result of a single-key read for a later compare-and-swap.
     fn look_at(&mut self, ask: &Ask, told: &Told) {
         if let Ask::Read { key: Some(key), .. } = ask {
             self.seen = Some((key.clone(), told.kvs.first().map_or(0, |kv| kv.mod_revision)));
@@ -247,7 +253,7 @@ impl Worker {
         match self.random.weighted([35, 5, 20, 25, 5, 5, 5]) {
             0 => Ask::Write(vec![self.change(key)]),
             1 => {
-                // A deletion comes with a put, so that it can be told from all others.
+                // A delete always accompanies a put, whose unique value identifies the transaction.
                 let (other, put) = (self.key(), self.change(key.clone()));
                 let deletion = Change { key: other.clone(), value: None };
                 Ask::Write(if other == key { vec![put] } else { vec![put, deletion] })
@@ -274,17 +280,18 @@ impl Worker {
     }
 }
 
-/// What an error says of the call.
+/// The classification of a failed call.
 enum Failed {
-    /// It may have been carried out, or may be still.
+    /// A fault can explain the error. The call may have taken effect, or may still do so.
     Maybe(String),
-    /// No fault explains it.
+    /// No fault can explain the error.
     Never(String),
 }
 
-/// Codes for members that cannot serve now: Cancelled, DeadlineExceeded, ResourceExhausted (a disk is full), Unavailable.
+/// The gRPC codes of a member that is temporarily unable to serve: `CANCELLED`, `DEADLINE_EXCEEDED`,
+/// `RESOURCE_EXHAUSTED` (a full disk) and `UNAVAILABLE`.
 const EXPLAINED: [i32; 4] = [1, 4, 8, 14];
-/// What an etcd says that was removed, with the code for what is unknown.
+/// The message that a removed etcd member returns, with the code `UNKNOWN`.
 const STOPPED: &str = "raft: stopped";
 
 fn call(client: &mut Client, ask: &Ask) -> Result<Told, Failed> {
@@ -333,7 +340,7 @@ fn revision(header: Option<&pb::ResponseHeader>) -> i64 {
 
 fn answered<R>(reply: crate::harness::client::Reply<R>) -> Result<R, Failed> {
     match reply {
-        Ok(Ok(answer)) => Ok(answer),
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(status)) if EXPLAINED.contains(&status.code) || status.message == STOPPED => {
             Err(Failed::Maybe(format!("{status:?}")))
         }

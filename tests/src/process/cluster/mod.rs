@@ -1,29 +1,21 @@
-//! Three members as processes, each on a network of its own, under load and under every kind of trouble: what clients were
-//! told must be linearizable, watchers must be told everything, and all members must hold the same.
+//! Injects faults into a cluster of three server processes and checks that it stays linearizable.
 //!
-//! It goes in rounds. A round has clients and watchers at work on all members, and one fault. After it the members must
-//! agree within a time; then the round's accounts are judged by the history that each member tells.
+//! The check runs in rounds. In each round, clients (`load`) and watchers (`watchers`) use all members while
+//! one fault (`faults`) is injected and repaired. Afterwards, all members must report the same history and
+//! hash, every watcher must have received exactly that history, and the clients' calls must be linearizable.
+//! Two independent checkers verify linearizability: `checker` uses the revisions in the responses, and
+//! `porcupine` searches for a valid order without them.
+//!
+//! Each member runs in its own network namespace if the process has the privileges for that. Faults that need
+//! a dedicated [`disk`] or wrong `clocks` are skipped if the host cannot provide them.
 
-/// What happens to members.
-mod faults;
-
-// A disk that can be full, slow, or broken.
-pub mod disk;
-
-// Clocks that are wrong.
-mod clocks;
-
-/// Clients, and what they were told.
-mod load;
-
-/// Watchers, and what they were told.
-mod watchers;
-
-/// Whether that can have happened.
 mod checker;
-
-/// Whether porcupine thinks so too.
-mod search;
+mod clocks;
+pub mod disk;
+mod faults;
+mod load;
+mod porcupine;
+mod watchers;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -44,47 +36,69 @@ use clocks::Clocks;
 use disk::Disk;
 use faults::{BULK, FAULTS, Fault, Means, OWNER};
 use load::{Account, Call, Load};
-use search::Search;
+use porcupine::Search;
 use watchers::Watchers;
 
+use super::targets::Targets;
 use super::{Failure, Verdict, ensure, monotonic_ns};
 
 const MEMBERS: usize = 3;
-/// Followers that were away must be sent the store, not only the log.
+/// Keeps the Raft log short, so that a follower that was down needs a Raft snapshot to catch up.
 const FLAGS: [&str; 2] = ["--snapshot-count=500", "--snapshot-catchup-entries=100"];
-/// Load before a fault.
+/// The duration of the load before each fault.
 const BEFORE: Duration = Duration::from_millis(500);
-/// Load after it.
+/// The duration of the load after each fault has been repaired.
 const AFTER: Duration = Duration::from_millis(500);
-/// What etcd's default is.
+/// The default election timeout, which is the same as etcd's.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// So long a cluster may write nothing although a majority is well. The figure of a quiet machine is far below.
+/// The target for the longest gap between acknowledged writes in a round. An idle machine is far below it.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// How much.
+/// The options of a cluster check.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
-    /// Faults go on for so long, and all kinds come at least once.
+    /// The minimum duration of the check. Each selected fault is injected at least once, even if this is
+    /// zero.
     pub time: Duration,
-    /// Chooses the faults after the first of each kind.
+    /// Seeds the load, and the choice of faults after each kind has run once.
     pub seed: u64,
-    /// Whether the median time without writes after the leader's death is judged.
+    /// Whether the failover time after a leader kill has a timing target.
     pub judges_time: bool,
-    /// Whether users may not notice what operators do all the time; etcd's sometimes do.
+    /// Whether one retry must be enough for every call during routine operations. etcd does not guarantee
+    /// that.
     pub judges_routine: bool,
 }
 
-/// Builds the second judge, which may have to be fetched: members that can be cut off from each other are in a network without
-/// a way out.
+/// Builds the Porcupine checker if Go is installed.
+///
+/// Call this before entering the network namespaces: the build may download modules, and the namespaces have
+/// no external connectivity.
+///
+/// # Errors
+///
+/// Fails if Go is installed but the build fails.
 pub fn prepare() -> io::Result<()> {
     Search::build().map(drop)
 }
 
-/// Runs it; `network` is a bridge if the program has entered namespaces of its own.
-pub fn run(binary: &Binary, network: Network, only: Option<&str>, size: Size) -> Verdict {
+/// Runs the check on `network`, which must be a bridge for network faults to be possible.
+///
+/// `only` is a comma-separated list that selects the faults whose names contain one of its items.
+///
+/// # Errors
+///
+/// Fails if the cluster does not recover from a fault or violates an invariant. The data directories and logs
+/// of the members are kept.
+pub fn run(
+    binary: &Binary,
+    network: Network,
+    only: Option<&str>,
+    size: Size,
+    targets: &mut Targets,
+) -> Verdict {
     let mut scratch = Scratch::new("cluster")?;
     let mut check = Check::start(binary, network, &scratch)?;
-    let result = check.rounds(only, size);
+    let result = check.rounds(only, size, targets);
     if result.is_err() {
         for member in check.cluster.members() {
             std::fs::write(scratch.path().join(format!("{}.log", member.name)), member.log().join("\n"))?;
@@ -94,18 +108,19 @@ pub fn run(binary: &Binary, network: Network, only: Option<&str>, size: Size) ->
     result
 }
 
-/// Fields are dropped in order: processes end before their disk goes.
+/// The state of a run. `cluster` is declared first, so that the processes are killed before their disk is
+/// unmounted.
 struct Check {
     cluster: Cluster,
     means: Means,
     past: Past,
     search: Option<Search>,
-    /// Rounds that porcupine did not get done with.
+    /// The number of rounds in which Porcupine timed out.
     undecided: u64,
     judged: Judged,
     events: usize,
     resumed: u64,
-    /// Times without writes by fault.
+    /// The fault and the longest gap between acknowledged writes of each round.
     silences: Vec<(Fault, Duration)>,
 }
 
@@ -114,7 +129,7 @@ impl Check {
         let disk = match network.can_cut().then(|| Disk::mount(&scratch.path().join(OWNER))) {
             Some(Ok(disk)) => Some(disk),
             Some(Err(error)) => {
-                println!("cluster: no member has a disk of its own: {error}");
+                println!("cluster: cannot create a dedicated disk: {error}");
                 None
             }
             None => None,
@@ -124,7 +139,7 @@ impl Check {
         let cluster = Cluster::start(&binary, network, scratch.path(), MEMBERS)?;
         let search = Search::build()?;
         if search.is_none() {
-            println!("cluster: histories are not shown to porcupine, which needs Go (https://go.dev/dl)");
+            println!("cluster: skipping Porcupine, which needs Go (https://go.dev/dl)");
         }
         Ok(Check {
             cluster,
@@ -139,7 +154,7 @@ impl Check {
         })
     }
 
-    fn rounds(&mut self, only: Option<&str>, size: Size) -> Verdict {
+    fn rounds(&mut self, only: Option<&str>, size: Size, targets: &mut Targets) -> Verdict {
         let chosen = |fault: &&Fault| match only {
             Some(only) => only.split(',').any(|part| fault.name().contains(part)),
             None => !fault.is_long() || !size.time.is_zero(),
@@ -147,9 +162,12 @@ impl Check {
         let (faults, left_out): (Vec<Fault>, Vec<Fault>) =
             FAULTS.iter().filter(chosen).partition(|fault| self.can(**fault));
         for fault in left_out {
-            println!("cluster: left out, for want of rights, kernel or libfaketime: {}", fault.name());
+            println!(
+                "cluster: skipping '{}', which needs privileges, kernel support or libfaketime",
+                fault.name()
+            );
         }
-        ensure(!faults.is_empty(), || format!("no fault is called {only:?}"))?;
+        ensure(!faults.is_empty(), || format!("no available fault matches {only:?}"))?;
         let mut random = Random::new(size.seed);
         let begun = Instant::now();
         let mut rounds = 0;
@@ -159,35 +177,34 @@ impl Check {
             let strict = size.judges_routine && fault.is_routine();
             self.round(fault, size.seed << 32 | rounds as u64, random.percent(50), strict)
                 .map_err(|failure| with(failure, &format!("round {rounds}, {}", fault.name())))?;
-            let (_, silence) = self.silences.last().expect("a round adds one");
+            let (_, silence) = self.silences.last().expect("each round records a write gap");
             println!("cluster: {at:5} s  {:30} {:6} ms without writes", fault.name(), silence.as_millis());
             rounds += 1;
         }
         let median = self.median(Fault::KillLeader);
-        let late = median.is_some_and(|median| median > ELECTION_TIMEOUT * 3 / 2);
-        ensure(!(size.judges_time && late), || {
-            format!("after the leader was killed nothing was written for {median:?} in the middle")
-        })?;
+        let longest = self.silences.iter().map(|(_, silence)| *silence).max().unwrap_or_default();
+        targets.at_most("longest write gap", longest, SILENCE_MAX);
+        if let Some(median) = median.filter(|_| size.judges_time) {
+            targets.at_most("median write gap after a leader kill", median, ELECTION_TIMEOUT * 3 / 2);
+        }
         let Judged { answered, unanswered, applied } = self.judged;
         Ok(format!(
-            "{rounds} faults, {answered} answers, {unanswered} writes without one ({applied} applied), all linearizable{}; \
-             {} events on every watcher, {} streams taken up again{}",
+            "{rounds} faults, {answered} completed calls, {unanswered} indeterminate writes \
+             ({applied} applied), all linearizable{}; {} events on every watcher, {} streams resumed{}",
             match (&self.search, self.undecided) {
                 (None, _) => String::new(),
-                (Some(_), 0) => ", porcupine says so too".to_owned(),
-                (Some(_), rounds) => format!(", porcupine was not done with {rounds} rounds"),
+                (Some(_), 0) => ", confirmed by Porcupine".to_owned(),
+                (Some(_), rounds) => format!(", Porcupine timed out in {rounds} rounds"),
             },
             self.events,
             self.resumed,
             median.map_or_else(String::new, |median| {
-                format!(
-                    "; {} ms without writes when the leader was killed, in the middle",
-                    median.as_millis()
-                )
+                format!("; median write gap after a leader kill {} ms", median.as_millis())
             })
         ))
     }
 
+    /// Returns whether this host provides everything that `fault` needs.
     fn can(&self, fault: Fault) -> bool {
         let slow = || self.means.disk.as_ref().is_some_and(Disk::can_slow);
         !(fault.cuts() && !self.cluster.network().can_cut()
@@ -196,6 +213,7 @@ impl Check {
             || fault == Fault::SlowLeader && !slow())
     }
 
+    /// Returns the median write gap of the rounds with the fault `of`, if there were any.
     fn median(&self, of: Fault) -> Option<Duration> {
         let silences = self.silences.iter().filter(|(fault, _)| *fault == of);
         let mut silences: Vec<Duration> = silences.map(|(_, silence)| *silence).collect();
@@ -203,13 +221,16 @@ impl Check {
         silences.get(silences.len() / 2).copied()
     }
 
+    /// Injects one fault under load and verifies the results. If `strict` is set, no call may fail twice in a
+    /// row.
     fn round(&mut self, fault: Fault, number: u64, compacts: bool, strict: bool) -> Result<(), Failure> {
         let members = self.cluster.clients();
         let watchers = Watchers::start(&members, self.past.revision);
         let load = Load::start(members, &fault.manners(), number);
-        // The values that fill disks must go before a disk is filled again: a state on its way needs as much room as the store.
+        // Compact away the bulk values of earlier rounds before a disk fault, because an incoming Raft
+        // snapshot needs as much free space as the store itself.
         if (compacts || fault.needs_disk()) && self.past.revision > 1 {
-            // What the past has judged may go; an answer that is late changes nothing.
+            // Only revisions that have been verified are compacted, so the outcome does not matter.
             let leader = self.cluster.wait_leader()?;
             let _ = Client::open(self.cluster.clients()[leader])?.compact(self.past.revision, false)?;
         }
@@ -222,11 +243,10 @@ impl Check {
         let silence = silence(&accounts, begun);
         self.silences.push((fault, silence));
         let calls = calls_of(accounts, strict)?;
-        ensure(silence < SILENCE_MAX, || format!("nothing was written for {silence:?}"))?;
         self.judge(watchers, calls)
     }
 
-    /// Waits until the members agree, and compares all that was told with what they hold.
+    /// Waits until the members agree, and verifies the calls and watch events against their history.
     fn judge(&mut self, watchers: Watchers, calls: Vec<Call>) -> Result<(), Failure> {
         let leader = self.cluster.wait_leader()?;
         let members = self.cluster.clients();
@@ -237,14 +257,19 @@ impl Check {
         for (at, &member) in members.iter().enumerate() {
             let other = watchers::history(member, self.past.revision, newest)?;
             ensure(other == history, || {
-                format!("member {at} has another history: {}", differ(&other, &history))
+                format!("the history of member {at} differs from the leader's: {}", differ(&other, &history))
             })?;
         }
         let hashes = members.iter().map(|&member| hash(member, newest)).collect::<Result<Vec<_>, _>>()?;
-        ensure(hashes.iter().all(|hash| *hash == hashes[0]), || format!("hashes at {newest}: {hashes:?}"))?;
+        ensure(hashes.iter().all(|hash| *hash == hashes[0]), || {
+            format!("hashes differ at {newest}: {hashes:?}")
+        })?;
         for (at, heard) in heard.iter().enumerate() {
             ensure(heard.history == history, || {
-                format!("watcher {at} was not told what happened: {}", differ(&heard.history, &history))
+                format!(
+                    "the events of watcher {at} differ from the history: {}",
+                    differ(&heard.history, &history)
+                )
             })?;
             self.resumed += heard.resumed;
         }
@@ -268,7 +293,8 @@ fn with(failure: Failure, at: &str) -> Failure {
     }
 }
 
-/// The longest time without an acknowledged write since `begun`.
+/// Returns the longest time without an acknowledged write since `started`, a `CLOCK_MONOTONIC` time in
+/// nanoseconds.
 fn silence(accounts: &[Account], begun: u64) -> Duration {
     let calls = accounts.iter().flat_map(|account| &account.calls);
     let writes = calls.filter(|call| {
@@ -280,7 +306,8 @@ fn silence(accounts: &[Account], begun: u64) -> Duration {
     Duration::from_nanos(ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0))
 }
 
-/// All calls, if no answer was one that no fault explains; if `strict`, none may have failed when it was tried again.
+/// Returns the calls of all clients. Fails if a client got an error that no fault explains or, if `strict` is
+/// set, two errors in a row.
 fn calls_of(accounts: Vec<Account>, strict: bool) -> Result<Vec<Call>, Failure> {
     let mut calls = Vec::new();
     for Account { calls: more, failed_twice, wrong } in accounts {
@@ -288,14 +315,15 @@ fn calls_of(accounts: Vec<Account>, strict: bool) -> Result<Vec<Call>, Failure> 
             return Err(Failure::Wrong(wrong));
         }
         ensure(failed_twice.is_empty() || !strict, || {
-            format!("calls failed that were tried twice: {failed_twice:?}")
+            format!("calls failed again when they were retried: {failed_twice:?}")
         })?;
         calls.extend(more);
     }
     Ok(calls)
 }
 
-/// Takes away what filled the disks. The newest revision then, and those of these keys.
+/// Deletes the values that were written to fill a disk. Returns the current revision, and the revisions that
+/// wrote or deleted those values.
 fn clear_bulk(client: &mut Client) -> Result<(i64, BTreeSet<i64>), Failure> {
     let end = [&BULK.as_bytes()[..BULK.len() - 1], b"0"].concat();
     let list = pb::RangeRequest { keys_only: true, ..range(BULK, end.clone()) };
@@ -314,14 +342,14 @@ fn clear_bulk(client: &mut Client) -> Result<(i64, BTreeSet<i64>), Failure> {
     Ok((newest, revisions))
 }
 
-/// What a member says of all it holds.
+/// Returns a member's hash, compaction revision and hashed revision at `revision`.
 fn hash(member: std::net::SocketAddr, revision: i64) -> Result<(u32, i64, i64), Failure> {
     let answer = Client::open(member)?.hash_kv(revision)?;
     let answer = answer.map_err(|status| Failure::Wrong(format!("HashKV at {revision}: {status:?}")))?;
     Ok((answer.hash, answer.compact_revision, answer.hash_revision))
 }
 
-/// The first revision in which two histories differ.
+/// Describes the first revision at which two histories differ.
 fn differ(one: &checker::History, other: &checker::History) -> String {
     let revisions: BTreeSet<&i64> = one.keys().chain(other.keys()).collect();
     let found = revisions.into_iter().find(|revision| one.get(revision) != other.get(revision));

@@ -1,7 +1,11 @@
-//! Watchers of the judged keys, one with each member: whatever happens to members, each must be told every change, once, in
-//! order, whole revisions at a time, with the pair before and the pair after, and no news of progress may run ahead.
+//! The watchers of the cluster check, one for each member.
 //!
-//! A watcher whose stream ends goes on with the next member, from the revision behind the last one it was told.
+//! Whatever happens to the members, each watcher must receive every event exactly once and in order, with its
+//! previous value. A revision must not be split across responses, and a progress notification must not get
+//! ahead of the events.
+//!
+//! When its stream ends, a watcher resumes on the next member from the revision after the last one it
+//! received.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,37 +20,38 @@ use crate::process::{Failure, ensure};
 use super::checker::History;
 use super::load::{PREFIX, PREFIX_END};
 
-/// How long a response is waited for before the watcher asks for news of progress.
+/// The time that a watcher waits for a response before it requests a progress notification.
 const LISTEN: Duration = Duration::from_millis(200);
-/// A stream that tells nothing for so long, progress neither, is given up: its member may be away.
+/// The time without events or progress after which a watcher abandons a stream, because the member may be
+/// down.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
-/// How long after the last change all must have been told.
+/// The maximum wait for a watcher to reach the final revision.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(30);
-/// Between two attempts to reach a member.
+/// The delay between connection attempts.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The end is not known yet.
+/// The value of the final revision while it is still unknown.
 const OPEN: i64 = i64::MAX;
 
-/// Watchers at work.
+/// A set of running watcher threads.
 #[derive(Debug)]
 pub struct Watchers {
-    /// The last revision to be told, once known.
+    /// The final revision that the watchers must reach, or [`UNKNOWN_REVISION`].
     last: Arc<AtomicI64>,
     workers: Vec<JoinHandle<Result<Heard, Failure>>>,
 }
 
-/// What one watcher heard.
+/// Everything that one watcher received.
 #[derive(Debug, Default)]
 pub struct Heard {
-    /// All events, by revision.
+    /// The events, by revision.
     pub history: History,
-    /// How often it went on with another stream.
+    /// The number of times that the watcher resumed on a new stream.
     pub resumed: u64,
 }
 
 impl Watchers {
-    /// Starts one for each of `members`, from the revision after `revision` on.
+    /// Starts one watcher for each of `members`, beginning with the revision after `revision`.
     pub fn start(members: &[SocketAddr], revision: i64) -> Watchers {
         let last = Arc::new(AtomicI64::new(OPEN));
         let workers = (0..members.len()).map(|number| {
@@ -56,14 +61,22 @@ impl Watchers {
         Watchers { workers: workers.collect(), last }
     }
 
-    /// Tells them which revision is the last, and waits until they have it.
+    /// Waits until every watcher has reached the revision `last`, and returns what each received.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a watcher received events out of order or did not reach `last`.
     pub fn stop(self, last: i64) -> Result<Vec<Heard>, Failure> {
         self.last.store(last, Ordering::Relaxed);
-        self.workers.into_iter().map(|worker| worker.join().expect("a watcher does not panic")).collect()
+        self.workers.into_iter().map(|worker| worker.join().expect("a watcher thread panicked")).collect()
     }
 }
 
-/// All events of `(revision, last]` as one member tells them.
+/// Reads the events of the revisions in `(revision, last]` from one member.
+///
+/// # Errors
+///
+/// Fails if the member sends events out of order or does not reach `last`.
 pub fn history(member: SocketAddr, revision: i64, last: i64) -> Result<History, Failure> {
     watch(&[member], 0, revision, &AtomicI64::new(last)).map(|heard| heard.history)
 }
@@ -80,24 +93,25 @@ fn watch(
         listen(*member, &mut revision, last, &mut heard.history)?;
         let end = last.load(Ordering::Relaxed);
         if revision >= end {
-            // A write that nobody heard of may come about now, and be told together with the last one.
+            // An indeterminate write may take effect now and arrive in the same response as the final
+            // revision.
             heard.history.retain(|revision, _| *revision <= end);
             return Ok(heard);
         }
         if end != OPEN {
             let since = *late.get_or_insert_with(Instant::now);
             ensure(since.elapsed() < COMPLETE_WITHIN, || {
-                format!("a watcher of {members:?} was told nothing after {revision}, and {end} is the last")
+                format!("a watcher of {members:?} is stuck at revision {revision} of {end}")
             })?;
         }
         heard.resumed += 1;
         thread::sleep(PAUSE);
     }
-    unreachable!("members go round for ever")
+    unreachable!("the cycle of members never ends")
 }
 
-/// Follows one stream until all is told or the stream is of no use any more. Errors of the connection, and silence, are how
-/// a member looks that is away.
+/// Reads one stream until the final revision arrives or the stream fails. Connection errors and silence are
+/// expected while a member is down, so they are not failures.
 fn listen(
     member: SocketAddr,
     revision: &mut i64,
@@ -129,8 +143,8 @@ fn listen(
         };
         spoke = Instant::now();
         if response.canceled {
-            // Nobody compacts what is still to be told.
-            ensure(response.compact_revision == 0, || format!("behind revision {revision}: {response:?}"))?;
+            // The check never compacts a revision that a watcher still needs.
+            ensure(response.compact_revision == 0, || format!("compacted after {revision}: {response:?}"))?;
             return Ok(());
         }
         take(response, revision, history)?;
@@ -138,11 +152,12 @@ fn listen(
     Ok(())
 }
 
-/// Adds what a response tells.
+/// Adds the events of `response` to `history`, checks their order, and advances `revision`.
 fn take(response: pb::WatchResponse, revision: &mut i64, history: &mut History) -> Result<(), Failure> {
     let told = response.header.map_or(0, |header| header.revision);
     if response.events.is_empty() {
-        // News of progress: all up to here has been told. The answer to a creation says nothing of that kind.
+        // A progress notification means that all events up to its revision have been sent. The response to a
+        // create request gives no such guarantee.
         if !response.created {
             *revision = told.max(*revision);
         }
@@ -152,12 +167,10 @@ fn take(response: pb::WatchResponse, revision: &mut i64, history: &mut History) 
     for event in response.events {
         let at = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         ensure(at > before && at >= *revision, || {
-            format!(
-                "an event of revision {at} came after {before} was told, or progress up to there: {event:?}"
-            )
+            format!("an event at revision {at} arrived after revision {before} was complete: {event:?}")
         })?;
         *revision = at;
         history.entry(at).or_default().push(event);
     }
-    ensure(*revision <= told, || format!("a response of revision {told} has an event of {revision}"))
+    ensure(*revision <= told, || format!("a response at revision {told} has an event at {revision}"))
 }

@@ -1,12 +1,15 @@
-//! Clients that flood, drip or do not listen, one kind after the other, while honest clients go on as if nothing were.
+//! Checks that the server's connection limits protect well-behaved clients from abusive ones.
 //!
-//! An honest client writes and reads all the time and does what grpc-go does on the way: a PING with every call, and a
-//! WINDOW_UPDATE with every answer. `IDLE_CONNECTIONS` more connections, as many as one Kubernetes API server opens, are open and silent.
-//! For each kind: the honest client's p99 stays near that of the quiet, no honest connection is ended, memory stays
-//! within `GROWTH_BYTES_MAX`, and the log names each limit at most once a minute.
+//! Each flood in `patterns` exceeds one limit of `docs/reference/limits.md`. Meanwhile, a well-behaved client
+//! puts and gets continuously. Like grpc-go, it sends a PING with every call and a WINDOW_UPDATE for every
+//! response. A further `IDLE_CONNECTIONS` connections stay open and idle.
+//!
+//! No well-behaved connection may be closed, memory growth must stay within `GROWTH_BYTES_MAX`, and the log
+//! must name each limit at most once a minute. The p99 latency of the well-behaved client is a timing target.
+//!
+//! The floods are only ever sent to a Kontiki server that the check has started itself.
 
-// What each kind sends.
-mod attack;
+mod patterns;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,78 +24,93 @@ use crate::harness::server::{Binary, Server};
 use crate::harness::wire::{Frame, FrameKind};
 
 use super::memory::resident_bytes;
-use super::{Failure, Verdict, ensure};
-use attack::Attack;
+use super::targets::Targets;
+use super::{Failure, HANG_TIMEOUT, Verdict, ensure};
+use patterns::Attack;
 
-/// The connections of one Kubernetes API server.
+/// The number of connections that one Kubernetes API server opens.
 const IDLE_CONNECTIONS: usize = 71;
-/// What the server may hold more than before, whatever one client at a time does. One connection's ledger is 64 MiB.
+/// The maximum memory growth under any one flood. A single connection may use up to 64 MiB.
 const GROWTH_BYTES_MAX: u64 = 128 << 20;
-/// What the log says of a client that met a limit.
+/// The message that the server logs when a client exceeds a limit.
 const COMPLAINT: &str = "turned a client away";
-/// The least time between two lines about the same limit.
+/// The minimum interval between log messages about the same limit.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long each kind goes on, and what it may cost the honest client.
+/// The duration of each flood and the latency target for the well-behaved client.
 #[derive(Clone, Copy, Debug)]
 struct Terms {
     time: Duration,
-    /// Its p99 may be this many times that of the quiet, ...
+    /// The target for the p99 latency, as a multiple of the baseline.
     factor: u32,
-    /// ... and this much is noise.
+    /// An allowance for noise that is added to the target.
     noise: Duration,
 }
 
-/// On a quiet machine.
+/// The settings for an otherwise idle machine.
 const FULL: Terms = Terms { time: Duration::from_secs(30), factor: 2, noise: Duration::ZERO };
-/// In CI, where the floods, the server and everybody else share two cores.
+/// The settings for a machine on which the floods, the server and other work share two CPUs.
 const SHORT: Terms = Terms { time: Duration::from_secs(2), factor: 10, noise: Duration::from_millis(150) };
 
-/// Runs all kinds.
-pub fn run(binary: &Binary, full: bool) -> Verdict {
+/// Runs each flood in turn, for 30 s if `full` is set and for 2 s otherwise.
+///
+/// # Errors
+///
+/// Fails without starting a server if `binary` is not Kontiki. Otherwise fails if a well-behaved client gets
+/// an error, if the server exits or uses too much memory, or if it logs too little or too much.
+pub fn run(binary: &Binary, full: bool, targets: &mut Targets) -> Verdict {
+    require_kontiki(binary)?;
     let terms = if full { FULL } else { SHORT };
     let mut server = Server::start(binary, &[])?;
     let address = server.client();
-    attack::prepare(address)?;
+    patterns::prepare(address)?;
     let idle = (0..IDLE_CONNECTIONS).map(|_| Client::open(address)).collect::<Result<Vec<_>, _>>()?;
     let process = server.id();
     let _away = Away::from(process)?;
     let empty = resident_bytes(process)?;
     let quiet = Honest::measure(address, terms.time)?;
     let before = resident_bytes(process)?;
-    // What the honest client writes stays, too.
+    // The well-behaved client's own writes use memory in every phase, so subtract that amount per flood.
     let written = before.saturating_sub(empty);
     let (mut worst, mut peak) = (Duration::ZERO, 0);
-    println!("quiet: {quiet}");
+    println!("baseline: {quiet}");
     let begun = Instant::now();
-    for (count, kind) in (1..).zip(attack::KINDS) {
+    for (count, kind) in (1..).zip(patterns::KINDS) {
         let during = under(address, kind, terms.time).map_err(|failure| named(kind, &failure))?;
         let growth = resident_bytes(process)?.saturating_sub(before + count * written);
-        println!("{:16} {during}, {} MiB more", kind.name, growth >> 20);
-        ensure(server.is_running(), || format!("{}: the server died of it", kind.name))?;
+        println!("{:20} {during}, memory growth {} MiB", kind.name, growth >> 20);
+        ensure(server.is_running(), || format!("{}: the server exited", kind.name))?;
         let bound = quiet.p99 * terms.factor + terms.noise;
-        ensure(during.p99 <= bound, || format!("{}: {during} against {quiet} in the quiet", kind.name))?;
-        ensure(growth <= GROWTH_BYTES_MAX, || format!("{}: {} MiB more", kind.name, growth >> 20))?;
+        targets.at_most(&format!("p99 during flood ({})", kind.name), during.p99, bound);
+        ensure(growth <= GROWTH_BYTES_MAX, || format!("{}: memory grew by {} MiB", kind.name, growth >> 20))?;
         (worst, peak) = (worst.max(during.p99), peak.max(growth));
     }
     for mut client in idle {
         let answer = client.range(&get("a"))?;
-        ensure(answer.is_ok(), || format!("a connection that was idle: {answer:?}"))?;
+        ensure(answer.is_ok(), || format!("a request on an idle connection failed: {answer:?}"))?;
     }
     let lines = check_log(&server.log(), begun.elapsed())?;
     Ok(format!(
-        "{} kinds; p99 {:?} quiet, {worst:?} at worst; {} MiB more; {lines} lines in the log",
-        attack::KINDS.len(),
+        "{} floods; p99 {:?} baseline, {worst:?} worst; memory growth {} MiB; {lines} log messages",
+        patterns::KINDS.len(),
         quiet.p99,
         peak >> 20
     ))
+}
+
+/// Fails unless `binary` identifies itself as Kontiki, so that the floods cannot be sent to other software.
+fn require_kontiki(binary: &Binary) -> Result<(), Failure> {
+    let version = binary.run(&["--version"], HANG_TIMEOUT)?.output;
+    ensure(version.iter().any(|line| line.starts_with("Kontiki Version:")), || {
+        format!("{} is not Kontiki, and floods tests only Kontiki's own limits", binary.path.display())
+    })
 }
 
 fn named(kind: &Attack, failure: &Failure) -> Failure {
     Failure::Wrong(format!("{}: {failure}", kind.name))
 }
 
-/// The honest client's time while an attack goes on.
+/// Measures the well-behaved client for the duration `time` while the flood `kind` runs.
 fn under(address: SocketAddr, kind: &Attack, time: Duration) -> Result<Honest, Failure> {
     let over = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -102,12 +120,12 @@ fn under(address: SocketAddr, kind: &Attack, time: Duration) -> Result<Honest, F
         });
         let honest = Honest::measure(address, time);
         over.store(true, Ordering::Relaxed);
-        attacker.join().expect("an attack does not panic")?;
+        attacker.join().expect("the flood thread panicked")?;
         honest
     })
 }
 
-/// What an honest client sees.
+/// The latencies that the well-behaved client observed.
 #[derive(Clone, Copy, Debug)]
 struct Honest {
     p99: Duration,
@@ -122,7 +140,7 @@ impl std::fmt::Display for Honest {
 }
 
 impl Honest {
-    /// Puts and gets for `time`. Every call must succeed, on the one connection.
+    /// Alternates puts and gets on one connection for the duration `time`. Every call must succeed.
     fn measure(address: SocketAddr, time: Duration) -> Result<Honest, Failure> {
         hearing_at_once(|| Honest::ask(address, time))
     }
@@ -135,22 +153,23 @@ impl Honest {
             let begun = Instant::now();
             client.conn().send(&Frame::new(FrameKind::Ping, 0, 0, *b"grpc-go!"))?;
             if times.len() % 2 == 0 {
-                let answer = client.put(b"honest", &(times.len() as u64).to_be_bytes())?;
+                let answer = client.put(b"key", &(times.len() as u64).to_be_bytes())?;
                 ensure(answer.is_ok(), || format!("{answer:?}"))?;
             } else {
-                let answer = client.range(&get("honest"))?;
+                let answer = client.range(&get("key"))?;
                 ensure(answer.is_ok(), || format!("{answer:?}"))?;
             }
             times.push(begun.elapsed());
         }
         times.sort();
         let (calls, max) = (times.len(), times.last().copied().unwrap_or_default());
-        ensure(calls > 0, || "no call was made".to_owned())?;
+        ensure(calls > 0, || "no call completed".to_owned())?;
         Ok(Honest { p99: times[calls * 99 / 100], max, calls })
     }
 }
 
-/// Complaints must be there, each with who and what to do, and no kind more often than once a minute.
+/// Checks that each exceeded limit is logged with the client's address and a remedy, and at most once a
+/// minute. Returns the number of such messages.
 fn check_log(log: &[String], time: Duration) -> Result<usize, Failure> {
     let mut counts = BTreeMap::new();
     for line in log.iter().filter(|line| line.contains(COMPLAINT)) {
@@ -162,10 +181,10 @@ fn check_log(log: &[String], time: Duration) -> Result<usize, Failure> {
     }
     let max = 1 + (time.as_secs() / COMPLAINT_INTERVAL.as_secs()) as usize;
     for (reason, count) in &counts {
-        ensure(*count <= max, || format!("{count} lines say {reason} within {time:?}"))?;
+        ensure(*count <= max, || format!("{reason} was logged {count} times within {time:?}"))?;
     }
-    for reason in attack::KINDS.iter().filter_map(|kind| kind.reason) {
-        ensure(counts.contains_key(reason), || format!("no line says {reason}: {counts:?}"))?;
+    for reason in patterns::KINDS.iter().filter_map(|kind| kind.reason) {
+        ensure(counts.contains_key(reason), || format!("{reason} was never logged: {counts:?}"))?;
     }
     Ok(counts.values().sum())
 }

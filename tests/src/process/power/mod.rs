@@ -1,13 +1,20 @@
-//! Power cuts. The server runs under load and records what it asks of its disk (`--kontiki-record-disk`); from the
-//! recording, disks are rebuilt as a power cut at a random moment may have left them, and a server is started on each.
+//! Checks durability across simulated power failures.
 //!
-//! The run has several lives: it is killed, started again on the same files, at last stopped in order. Clients finish
-//! what they sent before each end, so every write of the run has its revision and the state at each revision is
-//! known. Then, for a cut at time T: the server starts; it is at a revision at or above every one that was answered
-//! before T; what it holds at that revision, and at older ones, is what the run held there (so that no write is
-//! there in part, twice or in another one's place); compactions and alarms that were answered before T are in force.
+//! The server runs under load and records its disk operations (`--kontiki-record-disk`). The check parses the
+//! `recording` and replays it into a `disk_model`. At random points in time it builds an *image*, which is a
+//! data directory that a power failure could have left behind, and starts a server on it.
+//!
+//! The recorded run has several incarnations of the server on the same files. All but the last are killed,
+//! and the last is shut down gracefully. Clients finish their writes before each exit, so every write has a
+//! known revision. For a power failure at time T, the check requires that:
+//!
+//! - the server starts on the image;
+//! - its revision is at least as high as every revision that was acknowledged before T;
+//! - its contents at that revision and at older ones match the recorded run, so no write is partial,
+//!   duplicated or reordered;
+//! - compactions and alarms that were acknowledged before T are in effect.
 
-mod drive;
+mod disk_model;
 mod recording;
 
 use std::fs;
@@ -23,7 +30,7 @@ use crate::harness::random::Random;
 use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, Server, Site};
 
-use drive::Drive;
+use disk_model::Drive;
 use recording::Event;
 
 use super::kill9::set_alarm;
@@ -33,47 +40,58 @@ use super::{Failure, Verdict, ensure, monotonic_ns};
 
 const CLIENTS: u64 = 4;
 const LIVES: u64 = 3;
-/// The life that raises an alarm.
+/// The incarnation in which NOSPACE is activated and deactivated.
 const ALARM_LIFE: u64 = 1;
-/// Load before and after the compaction in the middle of a life.
+/// The minimum duration of the load, in milliseconds, both before and after the compaction in each
+/// incarnation.
 const LOAD_MS: u64 = 900;
-/// A disk that ends in an alarm, a seal or a checkpoint is worth cutting as well.
+/// The pause, in milliseconds, after an alarm change or an exit. Images whose last operation is an alarm, a
+/// seal or a checkpoint are worth testing too.
 const QUIET_MS: u64 = 150;
-/// So many checkpoints that some are cut.
+/// Makes checkpoints so frequent that some power failures interrupt one.
 const CHECKPOINT_ENTRIES: &str = "--kontiki-checkpoint-entries=700";
-/// Revisions behind the newest that a compaction keeps.
+/// The number of recent revisions that a compaction keeps.
 const KEPT: i64 = 300;
-/// Old revisions read in full of each image.
+/// The number of older revisions that are read in full from each image.
 const SAMPLES: u64 = 2;
 const OUT_OF_RANGE: i32 = 11;
 const NOSPACE: i32 = pb::AlarmType::Nospace as i32;
 
-/// Cuts the power `images` times; `seed` chooses the moments and what is lost.
+/// Records a run and verifies `images` images of it. `seed` chooses the times and the data that is lost.
+///
+/// # Errors
+///
+/// Fails if an image violates one of the requirements, or if the recording does not match the real files. The
+/// run and the failing image are kept.
 pub fn run(binary: &Binary, images: u64, seed: u64) -> Verdict {
     let mut random = Random::new(seed);
     let mut run = Run::record(binary)?;
     let checked = run.cut_often(binary, images, &mut random);
     if checked.is_err() {
-        println!("power: seed {seed}; the run is kept in {}", run.site.scratch().keep().display());
+        println!(
+            "power: failed with seed {seed}; the run is kept in {}",
+            run.site.scratch().keep().display()
+        );
     }
     checked
 }
 
-/// What happened, by the clock of clients and server.
+/// A recorded run. All times are nanoseconds of `CLOCK_MONOTONIC`, which the clients and the server share.
 struct Run {
     site: Site,
+    /// The disk events of each incarnation.
     lives: Vec<Vec<Event>>,
-    /// Data directories as the killed processes left them.
+    /// A copy of the data directory as each incarnation left it.
     left: Vec<PathBuf>,
     model: Model,
-    /// When the answer of each revision was here.
+    /// The time and the revision of each acknowledged write.
     answered: Vec<(u64, i64)>,
     compactions: Vec<Step<i64>>,
-    /// NOSPACE raised, or lowered.
+    /// The activations (`true`) and deactivations (`false`) of NOSPACE.
     alarms: Vec<Step<bool>>,
 }
 
-/// Something that was asked for at `begun` and answered at `ended`.
+/// A request for `value` that was sent at `started` and acknowledged at `ended`.
 struct Step<T> {
     begun: u64,
     ended: u64,
@@ -81,7 +99,7 @@ struct Step<T> {
 }
 
 impl Run {
-    /// Runs the load through all lives.
+    /// Runs all incarnations under load and collects their recordings.
     fn record(binary: &Binary) -> Result<Run, Failure> {
         let mut run = Run {
             site: Site::new("power")?,
@@ -97,7 +115,7 @@ impl Run {
         }
         let newest = run.model.newest();
         let gaps = run.model.gaps(newest);
-        ensure(gaps.is_empty(), || format!("revisions {gaps:?} were answered to nobody"))?;
+        ensure(gaps.is_empty(), || format!("revisions {gaps:?} match no acknowledged write"))?;
         Ok(run)
     }
 
@@ -113,11 +131,15 @@ impl Run {
         )?;
         let load = Load::start(server.client(), CLIENTS, life);
         thread::sleep(Duration::from_millis(LOAD_MS));
+        // The compaction needs revisions to discard, however slow the machine is.
+        load.wait_for_acknowledged(2 * KEPT as u64)?;
         self.compactions.push(compact(&server)?);
         thread::sleep(Duration::from_millis(LOAD_MS));
         for client in load.stop() {
             let finished = client.wrong.is_none() && client.unknown.is_empty();
-            ensure(finished, || format!("a running server left writes unanswered: {:?}", client.wrong))?;
+            ensure(finished, || {
+                format!("writes failed although the server was running: {:?}", client.wrong)
+            })?;
             for answer in client.acknowledged {
                 self.answered.push((answer.at, answer.revision));
                 self.model.record(answer.revision, answer.write.changes).map_err(Failure::Wrong)?;
@@ -132,16 +154,16 @@ impl Run {
             }
         }
         self.site = if life + 1 == LIVES { server.terminate()?.1 } else { server.kill()? };
-        // A write to the log may outlive its process.
+        // A WAL write that was in flight may complete after its process has exited.
         thread::sleep(Duration::from_millis(QUIET_MS));
         self.lives.push(recording::parse(&fs::read(&recording)?)?);
         let left = scratch.join(format!("{life}.left"));
-        drive::write_tree(&drive::read_tree(&self.site.data_dir())?, &left)?;
+        disk_model::write_tree(&disk_model::read_tree(&self.site.data_dir())?, &left)?;
         self.left.push(left);
         Ok(self)
     }
 
-    /// Goes through the recording once, and cuts the power at moments on the way.
+    /// Replays the recording once, and verifies an image at each of the chosen times.
     fn cut_often(&mut self, binary: &Binary, images: u64, random: &mut Random) -> Verdict {
         self.answered.sort_unstable();
         let mut moments = self.moments(images, random).into_iter().enumerate().peekable();
@@ -152,7 +174,8 @@ impl Run {
                 while let Some((number, at)) = moments.next_if(|(_, at)| *at < event.at) {
                     lost += self.cut(binary, &drive, at, random).inspect_err(|_| {
                         println!(
-                            "power: image {number}, cut in life {life} before {event_at}",
+                            "power: failed at image {number}, in incarnation {life} before time \
+                             {event_at}",
                             event_at = event.at
                         );
                     })?;
@@ -166,13 +189,14 @@ impl Run {
         }
         let operations = self.lives.iter().map(Vec::len).sum::<usize>() / 2;
         Ok(format!(
-            "{images} images of a run of {operations} disk operations and {} revisions; \
-             {lost} writes under way were on the images as well",
+            "{images} images of a run with {operations} disk operations and {} revisions; the images also \
+             held {lost} unacknowledged writes",
             self.model.newest()
         ))
     }
 
-    /// Ascending: half of them at any time, half right behind an event, where something has just changed.
+    /// Chooses the times of the power failures, in ascending order. About half are uniformly random, and the
+    /// others directly follow a disk event.
     fn moments(&self, images: u64, random: &mut Random) -> Vec<u64> {
         let events = self.lives.concat();
         let (first, last) = (events[0].at, events[events.len() - 1].at);
@@ -186,24 +210,25 @@ impl Run {
         moments
     }
 
-    /// What was there before the recording began: who the member is.
-    fn first_files(&self) -> Result<drive::Image, Failure> {
+    /// Returns the files that the server wrote before the recording began, which hold the member's identity.
+    fn first_files(&self) -> Result<disk_model::Image, Failure> {
         let read = |name: &str| fs::read(self.left[0].join(name));
         Ok([("member".to_owned(), read("member")?), ("identity.new".to_owned(), read("identity")?)].into())
     }
 
-    /// One image, from the disk to the verdict. Returns how many writes it holds that nobody had been told of.
+    /// Builds and verifies the image for time `at`. Returns the number of unacknowledged writes that it
+    /// contains.
     fn cut(&self, binary: &Binary, drive: &Drive, at: u64, random: &mut Random) -> Result<u64, Failure> {
         let site = Site::around(Scratch::new("image")?)?;
         let image = drive.cut(random);
-        drive::write_tree(&image, &site.data_dir())?;
+        disk_model::write_tree(&image, &site.data_dir())?;
         let (checked, mut site) = match Server::start_at(binary, site, &[]) {
             Ok(server) => (self.check(&server, at, random), server.kill()?),
             Err((error, site)) => (Err(Failure::Wrong(format!("the image does not open: {error}"))), site),
         };
         if checked.is_err() {
-            // The server has changed its copy; this is the disk as the cut left it.
-            drive::write_tree(&image, &site.scratch().path().join("before"))?;
+            // The server has modified its copy, so also keep the image as the power failure left it.
+            disk_model::write_tree(&image, &site.scratch().path().join("before"))?;
             println!("power: the image is kept in {}", site.scratch().keep().display());
         }
         checked
@@ -214,9 +239,11 @@ impl Run {
         let answered = &self.answered[..self.answered.partition_point(|(time, _)| *time <= at)];
         let answered = answered.iter().map(|(_, revision)| *revision).max().unwrap_or(1);
         let now = revision(&mut client)?;
-        ensure(now >= answered, || format!("revision {answered} was answered, the store is at {now}"))?;
+        ensure(now >= answered, || {
+            format!("revision {answered} was acknowledged, but the store is at {now}")
+        })?;
         let newest = self.model.newest();
-        ensure(now <= newest, || format!("the store is at {now}, the run ended at {newest}"))?;
+        ensure(now <= newest, || format!("the store is at {now}, but the run ended at {newest}"))?;
         self.check_revisions(&mut client, at, now, random)?;
         self.check_alarm(server, at)?;
         let response =
@@ -238,7 +265,7 @@ impl Run {
         if let Some(compacted) = done {
             let old = client.range(&pb::RangeRequest { revision: compacted - 1, ..all() })?;
             ensure(old.as_ref().is_err_and(|status| status.code == OUT_OF_RANGE), || {
-                format!("revision {} is readable below the compaction {compacted}", compacted - 1)
+                format!("revision {} is readable after compaction at {compacted}", compacted - 1)
             })?;
         }
         let oldest = asked.unwrap_or(1);
@@ -251,8 +278,8 @@ impl Run {
             ensure(found == expected, || {
                 let differs = found.iter().zip(&expected).position(|(a, b)| a != b);
                 format!(
-                    "revision {revision} of {now} is not what the run held there: {} pairs, should be {}; the first \
-                     that differs is {differs:?}",
+                    "revision {revision} of {now} differs from the recorded run: {} pairs, expected \
+                     {}; first difference at {differs:?}",
                     found.len(),
                     expected.len()
                 )
@@ -261,7 +288,8 @@ impl Run {
         Ok(())
     }
 
-    /// Lowers it, too.
+    /// Checks that NOSPACE is in the state that was last acknowledged or last requested before `at`, and
+    /// deactivates it so that the caller can write.
     fn check_alarm(&self, server: &Server, at: u64) -> Result<(), Failure> {
         let response = set_alarm(server, AlarmAction::Get)?;
         let found = response.alarms.iter().any(|alarm| alarm.alarm == NOSPACE);
@@ -270,7 +298,7 @@ impl Run {
         };
         let (asked, done) = (last(|step, at| step.begun <= at), last(|step, at| step.ended <= at));
         ensure(found == asked || found == done, || {
-            format!("alarm as answered before the cut: {done}, as asked for: {asked}, after it: {found}")
+            format!("NOSPACE was acknowledged as {done} and requested as {asked}, but is {found}")
         })?;
         if found {
             set_alarm(server, AlarmAction::Deactivate)?;

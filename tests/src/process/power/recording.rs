@@ -1,75 +1,80 @@
-//! The server's recording of its disk operations, read back. Its layout stands in `engine/src/disk/record.rs`.
+//! Parses the recording that a server writes with `--kontiki-record-disk`. The format is documented in
+//! `engine/src/disk/record.rs`.
 
 use std::io;
 
-/// Something that was asked of the disk.
+/// A disk operation. All paths are relative to the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Bytes of a file.
+    /// Writes bytes to a file.
     Write {
-        /// Path below the data directory.
+        /// The file to write.
         path: String,
-        /// First byte.
+        /// The offset of the first byte.
         offset: u64,
-        /// What.
+        /// The bytes to write.
         data: Vec<u8>,
-        /// Stable by its own end, not by a later sync.
+        /// Whether the write is stable when it completes, without a later sync.
         durable: bool,
     },
-    /// Completed writes become stable.
+    /// Makes the completed writes to a file stable.
     Sync {
-        /// Path below the data directory.
+        /// The file to sync.
         path: String,
     },
-    /// A new file of zeroes.
+    /// Creates a file filled with zeros.
     Create {
-        /// Path below the data directory.
+        /// The file to create.
         path: String,
-        /// Its length.
+        /// The length of the file in bytes.
         len: u64,
     },
-    /// Another name.
+    /// Renames a file.
     Rename {
-        /// The old one.
+        /// The old path.
         from: String,
-        /// The new one.
+        /// The new path.
         to: String,
     },
-    /// A file goes.
+    /// Deletes a file.
     Remove {
-        /// Path below the data directory.
+        /// The file to delete.
         path: String,
     },
 }
 
-/// A record.
+/// The start or the completion of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// When, in nanoseconds of CLOCK_MONOTONIC.
+    /// The time of the event, in nanoseconds of `CLOCK_MONOTONIC`.
     pub at: u64,
-    /// Pairs begin and end.
+    /// The ID of the operation, which its start and its completion share.
     pub id: u64,
-    /// Which of both.
+    /// Whether the operation started or completed.
     pub what: What,
 }
 
-/// Begin or end of an operation.
+/// The two kinds of [`Event`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum What {
-    /// It was handed to the system.
+    /// The operation was submitted to the kernel.
     Begin(Op),
-    /// The system was done with it; whether it went well.
+    /// The operation completed. The flag is true if it succeeded.
     End(bool),
 }
 
-/// All whole records; the last one may have been cut by a kill.
+/// Parses all complete records. An incomplete last record is ignored, because a kill may have truncated it.
+///
+/// # Errors
+///
+/// Returns [`io::ErrorKind::InvalidData`] if a complete record is malformed.
 pub fn parse(mut bytes: &[u8]) -> io::Result<Vec<Event>> {
     let mut events = Vec::new();
     while let Some((len, rest)) = bytes.split_first_chunk() {
         let Some((record, rest)) = rest.split_at_checked(u32::from_le_bytes(*len) as usize) else { break };
         let number = events.len();
         let event = event(&mut Cursor(record)).ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidData, format!("record {number} is not one"))
+            io::Error::new(io::ErrorKind::InvalidData, format!("record {number} is malformed"))
         })?;
         events.push(event);
         bytes = rest;
@@ -144,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_read_up_to_the_one_a_kill_cut() {
+    fn truncated_last_record_is_ignored_and_malformed_records_are_rejected() {
         let written = b"\x01\x05\0a/b.c\x01\x03\0\0\0\0\0\0\0xyz";
         let whole = [
             record(1, 1, written),

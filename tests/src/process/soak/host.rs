@@ -1,5 +1,7 @@
-//! Whether the host was busy: a thread that sleeps and writes a block, over and over, on the server's disk. What it has to
-//! wait for is not the server's fault.
+//! Detects whether the host was busy, so that a slow request is not wrongly blamed on the server.
+//!
+//! A probe thread repeatedly sleeps and then syncs one block on the server's disk. A late wakeup or a slow
+//! sync shows that the host delayed every process at that time.
 
 use std::fs::File;
 use std::io;
@@ -11,36 +13,40 @@ use std::time::{Duration, Instant};
 
 use super::Shared;
 
-/// Nothing that holds up a request for long passes in between.
+/// The sleep between samples. It is short enough that no long delay of the host can go unnoticed.
 const EVERY: Duration = Duration::from_millis(20);
 
-/// A host that lets this thread wait longer than this, for its processor or for a block, is not quiet.
+/// The longest wakeup delay or sync time at which the host still counts as idle.
 const QUIET_MAX: Duration = Duration::from_millis(25);
 
-/// The thread's notes.
+/// A handle to the samples of the probe thread.
 #[derive(Clone, Debug, Default)]
 pub struct Probe(Arc<Mutex<Notes>>);
 
 #[derive(Debug, Default)]
 struct Notes {
     all: Vec<Note>,
-    /// Those before were in a line of the table.
+    /// The number of samples that earlier rows of the table have covered.
     told: usize,
 }
 
-/// One turn of the thread.
+/// The measurements of one iteration of the probe thread.
 #[derive(Clone, Copy, Debug)]
 pub struct Note {
     begun: Instant,
     ended: Instant,
-    /// Slept longer than it wanted.
+    /// The time by which the sleep exceeded its requested duration.
     pub overslept: Duration,
-    /// Until a block was durable.
+    /// The time that writing and syncing the block took.
     pub synced: Duration,
 }
 
 impl Probe {
-    /// Writes into the file at `path`.
+    /// Starts the probe thread, which writes to a new file at `path` until the run stops.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be created.
     pub fn start(path: &Path, shared: &Arc<Shared>) -> io::Result<Probe> {
         let file = File::create(path)?;
         let probe = Probe::default();
@@ -51,7 +57,7 @@ impl Probe {
                 thread::sleep(EVERY);
                 let overslept = begun.elapsed() - EVERY;
                 let writing = Instant::now();
-                // The same block each time: no metadata, only the disk.
+                // Overwrite the same block each time, so that the sync involves no file system metadata.
                 if file.write_all_at(&[1; 4096], 0).and_then(|()| file.sync_data()).is_err() {
                     return;
                 }
@@ -62,7 +68,7 @@ impl Probe {
         Ok(probe)
     }
 
-    /// The longest of each since the last call.
+    /// Returns the longest wakeup delay and the longest sync time since the previous call.
     pub fn take_worst(&self) -> (Duration, Duration) {
         let mut notes = self.lock();
         let count = notes.all.len();
@@ -70,7 +76,7 @@ impl Probe {
         worst(notes.all[told..].iter())
     }
 
-    /// The longest of each from one moment to another.
+    /// Returns the longest wakeup delay and the longest sync time of the samples that overlap `from..=to`.
     pub fn worst_around(&self, from: Instant, to: Instant) -> (Duration, Duration) {
         worst(self.lock().all.iter().filter(|note| note.ended >= from && note.begun <= to))
     }
@@ -80,7 +86,7 @@ impl Probe {
     }
 }
 
-/// Whether a host with these was quiet.
+/// Returns whether a wakeup delay and a sync time are both short enough for an idle host.
 pub fn is_quiet((overslept, synced): (Duration, Duration)) -> bool {
     overslept.max(synced) <= QUIET_MAX
 }

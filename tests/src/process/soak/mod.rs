@@ -1,24 +1,19 @@
-//! What API servers ask for, hour after hour: whether a server needs more and more of anything.
+//! Runs a Kubernetes-like workload for hours, and checks that the server's resource usage does not grow.
 //!
-//! Objects come, change and go at a constant rate that never waits for answers; events run out with their leases; sixty
-//! watchers listen, and come again after minutes from where they were; lists are taken whole and by pages; and each minute
-//! the store is compacted, as kube-apiserver does it. Every minute becomes a line of a table: what the server uses, and its
-//! slowest request. At the end the last quarter is compared with the second one.
+//! The `workload` creates, updates and deletes objects at a constant rate that does not wait for responses.
+//! Events expire with their leases, lists are read whole and in pages, and the store is compacted every
+//! minute in the way kube-apiserver does it. About sixty `watchers` follow the changes and resume every few
+//! minutes.
+//!
+//! Each minute adds a row to a `table` with the server's resource usage and the request latencies from
+//! `latency_log`. At the end, the last quarter of the run is compared with the second. The timing target is
+//! that no request is slow while the `host` is otherwise idle.
 
-/// Requests of API servers, and what their answers must be.
-mod mix;
-
-/// The watch cache's side.
-mod watchers;
-
-/// Times of requests.
-mod journal;
-
-/// What the host does to everybody.
 mod host;
-
-/// A line a minute, and whether they stay level.
+mod latency_log;
 mod table;
+mod watchers;
+mod workload;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,34 +25,39 @@ use crate::harness::client::Reply;
 use crate::harness::scratch::scratch_root;
 use crate::harness::server::{Binary, Server};
 
+use super::targets::Targets;
 use super::{Failure, Verdict, ensure};
 use host::{Probe, is_quiet};
-use journal::Journal;
-use mix::EventLease;
+use latency_log::Journal;
 use table::{Table, Usage};
+use workload::EventLease;
 
-/// Clients, each with one request under way: so many answers may be missing before the rate suffers.
+/// The number of clients, each with one request in flight. The rate drops only if all of them are waiting.
 const WORKERS: u64 = 64;
-/// Before the first minute, for clients to make their objects.
+/// The time before the first measured minute, in which the clients create their objects.
 const FILLING: Duration = Duration::from_secs(10);
-/// What kubeadm gives its server.
+/// The tuning flags that kubeadm passes to etcd.
 const FLAGS: [&str; 2] = ["--snapshot-count=10000", "--watch-progress-notify-interval=5s"];
-/// Stalls that are printed.
+/// The maximum number of stalls that are printed.
 const LISTED_MAX: usize = 100;
 
-/// How long, and how much.
+/// The options of a soak run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Lines of the table.
+    /// The duration in minutes, which is also the number of rows in the table.
     pub minutes: u64,
-    /// Requests a second.
+    /// The number of requests per second.
     pub rate: u64,
-    /// Where the table goes besides stdout.
+    /// The file that receives a copy of the table. The default is `soak.md` in the test data directory.
     pub table: Option<PathBuf>,
 }
 
-/// Runs it.
-pub fn run(binary: &Binary, plan: &Plan) -> Verdict {
+/// Runs the workload for `plan.minutes` minutes.
+///
+/// # Errors
+///
+/// Fails if a response is wrong, if the server exits, or if its use of a resource grows.
+pub fn run(binary: &Binary, plan: &Plan, targets: &mut Targets) -> Verdict {
     let mut server = Server::start(binary, &FLAGS)?;
     let address = server.client();
     let shared = Arc::new(Shared::new(plan));
@@ -65,11 +65,11 @@ pub fn run(binary: &Binary, plan: &Plan) -> Verdict {
     let mut table = Table::create(&path)?;
     let probe = Probe::start(&server.site().data_dir().with_file_name("probe"), &shared)?;
     let mut clients = watchers::start(address, &shared)?;
-    clients.extend((0..WORKERS).map(|worker| mix::worker(address, worker, &shared)));
+    clients.extend((0..WORKERS).map(|worker| workload::worker(address, worker, &shared)));
     clients.extend([
-        mix::housekeeper(address, &shared),
-        mix::lister(address, &shared),
-        mix::compactor(address, &shared),
+        workload::housekeeper(address, &shared),
+        workload::lister(address, &shared),
+        workload::compactor(address, &shared),
     ]);
     for minute in 1..=plan.minutes {
         if !shared.sleep_until(shared.begun + Duration::from_secs(60 * minute)) {
@@ -87,46 +87,45 @@ pub fn run(binary: &Binary, plan: &Plan) -> Verdict {
         in_quiet += usize::from(is_quiet(host));
         if number < LISTED_MAX {
             let (overslept, synced) = host;
-            table.say(&format!(
-                "{stall}; beside it the host overslept {overslept:.0?} and took {synced:.0?} for a block"
-            ))?;
+            table.say(&format!("{stall}; host wakeup delay {overslept:.0?}, host sync time {synced:.0?}"))?;
         }
     }
     let log = server.log();
     for line in log.iter().filter(|line| line.contains(r#""level":"warn""#)) {
         table.say(line)?;
     }
-    ensure(server.is_running(), || format!("the server died: {:?}", log.last()))?;
+    ensure(server.is_running(), || format!("the server exited: {:?}", log.last()))?;
     outcomes.into_iter().collect::<Result<(), _>>()?;
     let growth = table.growth();
     let numbers = format!(
-        "{} minutes of {} requests a second; requests over {:?} at {} times, {in_quiet} of them on a quiet host; {growth}; the \
-         table is in {}",
+        "{} minutes at {} requests per second; stalls over {:?}: {}, {in_quiet} of them on an \
+         idle host; {growth}; the table is in {}",
         table.minutes(),
         plan.rate,
-        journal::SLOW,
+        latency_log::SLOW,
         stalls.len(),
         path.display()
     );
     table.say(&numbers)?;
-    ensure(growth.is_level() && in_quiet == 0, || numbers.clone())?;
+    targets.at_most("stalls on an idle host", in_quiet, 0);
+    ensure(growth.is_level(), || numbers.clone())?;
     Ok(numbers)
 }
 
-/// A client of the run.
+/// The handle of a client thread.
 type Client = JoinHandle<Result<(), Failure>>;
 
 fn join(client: Client) -> Result<(), Failure> {
-    client.join().expect("a client does not panic")
+    client.join().expect("a client thread panicked")
 }
 
-/// What the threads share.
+/// The state shared by all client threads.
 struct Shared {
-    /// When the first minute begins.
+    /// The start of the first measured minute.
     begun: Instant,
-    /// When the next request of the mix is due.
+    /// The schedule of the workload's requests.
     timetable: Timetable,
-    /// How long events live.
+    /// The TTL of event leases, in seconds.
     event_ttl: i64,
     event_lease: EventLease,
     stop: AtomicBool,
@@ -139,7 +138,7 @@ impl Shared {
         Shared {
             begun,
             timetable: Timetable { begun, rate: plan.rate.max(1), next: AtomicU64::new(0) },
-            // There must be as many after an eighth of the time as at the end.
+            // The number of live events must reach its steady state within the first eighth of the run.
             event_ttl: (plan.minutes * 60 / 8).clamp(5, 600) as i64,
             event_lease: EventLease::default(),
             stop: AtomicBool::new(false),
@@ -147,7 +146,7 @@ impl Shared {
         }
     }
 
-    /// A thread that ends the run when it fails.
+    /// Spawns a client thread. If `work` fails, the whole run stops.
     fn spawn(
         self: &Arc<Shared>,
         work: impl FnOnce(&Arc<Shared>) -> Result<(), Failure> + Send + 'static,
@@ -162,7 +161,7 @@ impl Shared {
         })
     }
 
-    /// False if the run is over before.
+    /// Sleeps until `end`. Returns false if the run stops first.
     fn sleep_until(&self, end: Instant) -> bool {
         while !self.is_over() {
             let left = end.saturating_duration_since(Instant::now());
@@ -178,7 +177,7 @@ impl Shared {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// Makes a request and notes how long it took.
+    /// Makes a call and records its latency under the name `operation`.
     fn timed<R>(&self, what: &'static str, call: impl FnOnce() -> Reply<R>) -> Result<R, Failure> {
         let sent = Instant::now();
         let answer = call()?;
@@ -189,7 +188,7 @@ impl Shared {
     }
 }
 
-/// Moments at a constant rate, whoever takes them.
+/// Hands out send times at a constant rate to whichever client is free.
 struct Timetable {
     begun: Instant,
     rate: u64,
@@ -197,7 +196,7 @@ struct Timetable {
 }
 
 impl Timetable {
-    /// The next moment that nobody has.
+    /// Claims the next send time.
     fn take(&self) -> Instant {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         self.begun + Duration::from_micros(number * 1_000_000 / self.rate)

@@ -1,4 +1,4 @@
-//! A line a minute, and whether the server's needs stay level.
+//! Reports the server's resource usage once a minute, and detects whether it grows over the run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,23 +11,27 @@ use std::time::Duration;
 use crate::process::Failure;
 use crate::process::memory::{mapped_bytes, resident_bytes};
 
-use super::journal::Minute;
+use super::latency_log::Minute;
 
-/// More than this in percent of what it was, and beyond what a need may sway by, is growth.
+/// Usage counts as growing if it exceeds this percentage of the earlier value plus the resource's tolerance.
 const LEVEL_PERCENT: u64 = 110;
-/// With fewer lines nothing can be said.
+/// The minimum number of rows for detecting growth.
 const LINES_MIN: usize = 8;
 
-/// What a server needs.
+/// The server's usage of each resource in `RESOURCES`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage([u64; NEEDS.len()]);
 
-/// A need, and by how much it may sway.
+/// The measured resources, each with the amount by which it may fluctuate.
 const NEEDS: [Need; 5] =
-    [("disk MiB", 64), ("resident MiB", 24), ("of it mapped MiB", 24), ("descriptors", 8), ("maps", 16)];
+    [("disk MiB", 64), ("resident MiB", 24), ("file-backed MiB", 24), ("descriptors", 8), ("mappings", 16)];
 
 impl Usage {
-    /// Of a process and its data directory.
+    /// Measures the server `process` and its data directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `/proc` or the data directory cannot be read.
     pub fn read(process: u32, data_dir: &Path) -> Result<Usage, Failure> {
         let proc = Path::new("/proc").join(process.to_string());
         let mib = |bytes: u64| bytes >> 20;
@@ -41,7 +45,8 @@ impl Usage {
     }
 }
 
-/// What the files below `dir` take; those that go meanwhile take nothing.
+/// Returns the disk space in bytes of the files under `dir`. Files that disappear during the scan are
+/// ignored.
 fn disk_bytes(dir: &Path) -> io::Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(dir)? {
@@ -52,11 +57,11 @@ fn disk_bytes(dir: &Path) -> io::Result<u64> {
     Ok(sum)
 }
 
-/// What files take that were removed while the process has them open.
+/// Returns the disk space in bytes of deleted files that the process still has open.
 fn removed_bytes(proc: &Path) -> io::Result<u64> {
     let mut removed = BTreeMap::new();
     for entry in fs::read_dir(proc.join("fd"))? {
-        // Through the link, to the file itself.
+        // `fs::metadata` follows the descriptor's link to the file itself.
         let Ok(about) = fs::metadata(entry?.path()) else { continue };
         if about.is_file() && about.nlink() == 0 {
             removed.insert(about.ino(), about.blocks() * 512);
@@ -65,7 +70,7 @@ fn removed_bytes(proc: &Path) -> io::Result<u64> {
     Ok(removed.into_values().sum())
 }
 
-/// The lines so far, and the file that has them too.
+/// A Markdown table that is written to standard output and to a file.
 #[derive(Debug)]
 pub struct Table {
     file: File,
@@ -73,25 +78,37 @@ pub struct Table {
 }
 
 impl Table {
-    /// Begins it.
+    /// Creates the file at `path` and writes the table header.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be written.
     pub fn create(path: &Path) -> io::Result<Table> {
         let mut table = Table { file: File::create(path)?, lines: Vec::new() };
         let needs = NEEDS.map(|(name, _)| name).join(" | ");
         table.say(&format!(
-            "| minute | requests | p50 | p99 | slowest | | longest list | {needs} | client late | host overslept | a block \
-             synced |"
+            "| minute | requests | p50 | p99 | slowest | slowest request | longest list | {needs} | send \
+             delay | host wakeup delay | host sync time |"
         ))?;
         table.say(&format!("|{}", "---|".repeat(10 + NEEDS.len())))?;
         Ok(table)
     }
 
-    /// A line to the file and to stdout.
+    /// Writes `line` to standard output and to the file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be written.
     pub fn say(&mut self, line: &str) -> io::Result<()> {
         println!("{line}");
         writeln!(self.file, "{line}")
     }
 
-    /// The next minute.
+    /// Adds the row for `minute`. The last argument holds the host's longest wakeup delay and sync time.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be written.
     pub fn add(
         &mut self,
         minute: u64,
@@ -104,20 +121,21 @@ impl Table {
         let needs = usage.0.map(|need| need.to_string()).join(" | ");
         self.lines.push(usage);
         self.say(&format!(
-            "| {minute} | {} | {p50:.1?} | {p99:.1?} | {slowest:.1?} | {what} | {:.0?} | {needs} | {:.1?} | {overslept:.1?} | \
-             {synced:.1?} |",
+            "| {minute} | {} | {p50:.1?} | {p99:.1?} | {slowest:.1?} | {what} | {:.0?} | {needs} | {:.1?} \
+             | {overslept:.1?} | {synced:.1?} |",
             requests.count(),
             requests.list,
             requests.late,
         ))
     }
 
-    /// How many there are.
+    /// Returns the number of rows.
     pub fn minutes(&self) -> usize {
         self.lines.len()
     }
 
-    /// The last quarter beside the second one; the first one fills the store.
+    /// Compares the median usage in the last quarter of the run with that in the second. The first quarter is
+    /// ignored, because the store is still filling.
     pub fn growth(&self) -> Growth {
         let quarter = self.lines.len() / 4;
         if self.lines.len() < LINES_MIN {
@@ -139,15 +157,15 @@ fn median(lines: &[Usage]) -> Usage {
     }))
 }
 
-/// A need's name, and how far it sways without meaning.
+/// The name of a resource and the amount by which its usage may fluctuate.
 type Need = (&'static str, u64);
 
-/// Each need in the second quarter and in the last one; nothing of a short run.
+/// The usage of each resource in the second and the last quarter. It is empty if the run was too short.
 #[derive(Debug)]
 pub struct Growth(Vec<(Need, (u64, u64))>);
 
 impl Growth {
-    /// Whether nothing grew.
+    /// Returns whether no resource has grown.
     pub fn is_level(&self) -> bool {
         self.0.iter().all(|((_, sway), (before, after))| *after <= before * LEVEL_PERCENT / 100 + sway)
     }
@@ -156,9 +174,13 @@ impl Growth {
 impl fmt::Display for Growth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {
-            return write!(f, "too short to say whether anything grows");
+            return write!(f, "the run was too short to detect growth");
         }
-        write!(f, "{}, second quarter and last:", if self.is_level() { "level" } else { "GROWING" })?;
+        write!(
+            f,
+            "usage is {} (second and last quarter):",
+            if self.is_level() { "stable" } else { "GROWING" }
+        )?;
         self.0.iter().try_for_each(|((name, _), (before, after))| write!(f, " {name} {before} {after}"))
     }
 }
@@ -168,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_grows_after_the_first_quarter_is_found() {
+    fn only_growth_after_the_first_quarter_is_reported() {
         let growth = |need: usize, grows: fn(u64) -> u64| {
             let file = File::options().write(true).open("/dev/null").unwrap();
             let lines = (0..40).map(|minute| {
@@ -180,7 +202,7 @@ mod tests {
         };
         for need in 0..NEEDS.len() {
             assert!(growth(need, |minute| minute.min(10) * 50), "filling");
-            assert!(growth(need, |minute| minute % 3), "swaying");
+            assert!(growth(need, |minute| minute % 3), "fluctuating");
             assert!(!growth(need, |minute| minute * 10), "growing");
         }
     }

@@ -1,5 +1,7 @@
-//! The watch cache's side: a connection for each resource with a watcher from where its list ended. It hears of progress by
-//! itself and by asking, and after some minutes it is given up and comes again from what it knew last.
+//! The watchers of the soak check, modeled on the watch cache of an API server.
+//!
+//! Each resource has its own connection and one watcher. The watcher receives periodic progress notifications
+//! and also requests them. Every few minutes it reconnects and resumes from the last revision that it saw.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,13 +12,13 @@ use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::proto::mvccpb::event::EventType;
 use crate::harness::watch::{Watch, watch_key, watch_range};
-use crate::process::{Failure, ensure};
+use crate::process::{Failure, HANG_TIMEOUT, ensure};
 use pb::watch_request::RequestUnion;
 
 use super::Shared;
-use super::mix::{VOTE, end_of};
+use super::workload::{VOTE, end_of};
 
-/// Those that something happens to; the others are of resources that nobody has.
+/// The prefixes that the workload writes to.
 const BUSY: [&str; 5] = [
     "/registry/pods/",
     "/registry/leases/",
@@ -24,15 +26,21 @@ const BUSY: [&str; 5] = [
     "/registry/events/",
     "/registry/masterleases/",
 ];
+/// The number of additional watchers, on prefixes that never change.
 const QUIET: usize = 56;
-/// Between two questions for progress.
+/// The interval between progress requests.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// The server tells of progress every 5 s, and must answer a question at once.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// A stream lasts so long, and up to as much again.
+/// The time without any response after which a watcher is considered stuck. The server sends progress every 5
+/// s, and responds to a progress request immediately.
+const SILENCE_MAX: Duration = HANG_TIMEOUT;
+/// The minimum lifetime of a stream. The actual lifetime is up to twice as long.
 const LASTS: Duration = Duration::from_secs(180);
 
-/// Starts all of them.
+/// Spawns all watchers.
+///
+/// # Errors
+///
+/// Currently never fails. A watcher reports its failure through its thread handle.
 pub fn start(address: SocketAddr, shared: &Arc<Shared>) -> Result<Vec<super::Client>, Failure> {
     let busy = BUSY.iter().map(|prefix| watch_range(*prefix, end_of(prefix)));
     let quiet = (0..QUIET).map(|number| {
@@ -56,7 +64,7 @@ fn watch(
     let header = first.map_err(|status| Failure::Wrong(format!("get: {status:?}")))?.header;
     let mut known = header.unwrap_or_default().revision;
     while !shared.is_over() {
-        // Not all at once, which would be a restart of the API server.
+        // Stagger the reconnects. Doing them all at once would model a restart of the API server.
         let until = Instant::now() + LASTS + LASTS * (number as u32 * 7 % 60) / 60;
         let mut stream = Watch::open(address)?;
         let from = pb::WatchCreateRequest {
@@ -71,7 +79,7 @@ fn watch(
     Ok(())
 }
 
-/// Reads until the stream is given up; the newest revision heard of.
+/// Reads and checks responses until the time `until`, and returns the newest revision seen.
 fn follow(stream: &mut Watch, mut known: i64, until: Instant, shared: &Shared) -> Result<i64, Failure> {
     let (mut heard, mut asked) = (Instant::now(), Instant::now());
     while Instant::now() < until && !shared.is_over() {
@@ -83,7 +91,7 @@ fn follow(stream: &mut Watch, mut known: i64, until: Instant, shared: &Shared) -
         let Some(response) = stream.hear(ASK_EVERY / 2)? else {
             ensure(!stream.has_ended() && heard.elapsed() < SILENCE_MAX, || {
                 format!(
-                    "a watcher has heard nothing for {:.0?}, ended: {}",
+                    "a watcher received nothing for {:.0?} (stream ended: {})",
                     heard.elapsed(),
                     stream.has_ended()
                 )
@@ -91,20 +99,20 @@ fn follow(stream: &mut Watch, mut known: i64, until: Instant, shared: &Shared) -
             continue;
         };
         heard = Instant::now();
-        ensure(!response.canceled, || format!("cancelled at {known}: {response:?}"))?;
+        ensure(!response.canceled, || format!("a watcher was canceled at {known}: {response:?}"))?;
         let revisions: Vec<_> = response
             .events
             .iter()
             .map(|event| event.kv.as_ref().map_or(0, |pair| pair.mod_revision))
             .collect();
         ensure(revisions.first().is_none_or(|first| *first > known) && revisions.is_sorted(), || {
-            format!("after {known} came {revisions:?}")
+            format!("revisions {revisions:?} arrived out of order after {known}")
         })?;
         for event in &response.events {
             let created = event.kv.as_ref().is_some_and(|pair| pair.create_revision == pair.mod_revision);
-            // Without it the API server's watch ends.
+            // An API server ends its watch if an update or delete lacks the previous value.
             ensure(created && event.r#type() == EventType::Put || event.prev_kv.is_some(), || {
-                format!("nothing of what was before {event:?}")
+                format!("an event has no previous value: {event:?}")
             })?;
         }
         let newest = revisions.last().copied();

@@ -1,15 +1,15 @@
-//! TLS: who is let in and who is not, with what words; files that change under open connections; crowds at the door.
+//! Checks TLS on the client and peer ports.
 //!
-//! Sentences in the log are those that etcd 3.6.16 writes, and etcd passes all but what is marked as ours.
+//! This module covers serving over TLS and `--auto-tls`. `rejections` covers clients that must not get in,
+//! `rotation` replaces certificates on a running server, and `handshakes` covers the handshake timeout and
+//! the cost of many handshakes.
+//!
+//! The expected log messages are those of etcd 3.6.16. etcd passes the check too, except for the rotation of
+//! the CA.
 
-/// Who is turned away, and why.
-mod refusals;
-
-/// Certificates, authorities and revocations that change while the server runs.
+mod handshakes;
+mod rejections;
 mod rotation;
-
-/// Callers that never finish, and a thousand that do.
-mod crowds;
 
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
@@ -24,22 +24,27 @@ use crate::harness::server::{Binary, Server, Site};
 use crate::harness::tunnel::Tunnel;
 use crate::harness::wire::Request;
 
-use super::{Failure, Verdict, answered, ensure, wait_until};
+use super::targets::Targets;
+use super::{Failure, HANG_TIMEOUT, Verdict, answered, ensure, wait_until};
 
-/// Runs all of it. `is_etcd` leaves out what etcd does not do.
-pub fn run(binary: &Binary, full: bool, is_etcd: bool) -> Verdict {
+/// Runs all TLS scenarios. `full` uses more connections, and `is_etcd` skips the rotation of the CA.
+///
+/// # Errors
+///
+/// Returns the failure of the first scenario that does not pass.
+pub fn run(binary: &Binary, full: bool, is_etcd: bool, targets: &mut Targets) -> Verdict {
     let mut said = vec![serves(binary)?];
-    said.push(refusals::run(binary)?);
-    said.push(refusals::of_members(binary)?);
-    said.push(refusals::ghsa_3wh4_j44w_pg92(binary)?);
+    said.push(rejections::run(binary)?);
+    said.push(rejections::of_members(binary)?);
+    said.push(rejections::every_listener_enforces_the_crl(binary)?);
     said.push(own_certificate(binary)?);
-    said.push(rotation::certificates(binary, if full { 1000 } else { 100 }, is_etcd)?);
-    said.push(crowds::ghsa_6vch_q96h_7gc3(binary)?);
-    said.push(crowds::reconnects(binary, full)?);
+    said.push(rotation::certificates(binary, if full { 1000 } else { 100 }, is_etcd, targets)?);
+    said.push(handshakes::idle_connections_time_out(binary, targets)?);
+    said.push(handshakes::reconnects(binary, full, targets)?);
     Ok(said.join("; "))
 }
 
-/// A server with a plain port, a secure one, and certificates for both sides.
+/// A server with a plain-text port and a TLS port, together with its CA and a valid client certificate.
 struct Rig {
     server: Server,
     secure: SocketAddr,
@@ -50,7 +55,8 @@ struct Rig {
 }
 
 impl Rig {
-    /// `flags` may name files in the directory they are given.
+    /// Starts the server. `flags` receives the certificate directory and the CA, and returns additional
+    /// flags.
     fn start(binary: &Binary, flags: impl Fn(&Path, &Authority) -> Vec<String>) -> Result<Rig, Failure> {
         let dir = Scratch::new("tls")?;
         let authority = Authority::new("ours");
@@ -78,7 +84,7 @@ impl Rig {
         self.dir.path().join(name)
     }
 
-    /// Runs etcdctl against the secure port.
+    /// Runs etcdctl against the TLS port, with `identity` as its client certificate.
     fn etcdctl(&self, identity: Option<&Files>, args: &[&str]) -> Result<Output, Failure> {
         let mut flags = vec![format!("--cacert={}", self.path("ca.crt").display())];
         if let Some(Files { certificate, key }) = identity {
@@ -101,7 +107,8 @@ fn succeeds(output: Output) -> Result<String, Failure> {
     Ok(text(&output.stdout))
 }
 
-/// etcdctl, gRPC and pages, over HTTP/2 and HTTP/1.1, beside a plain port.
+/// Checks that the TLS port serves etcdctl, gRPC, and HTTP requests over both HTTP/2 and HTTP/1.1, and that
+/// ALPN selects the right protocol.
 fn serves(binary: &Binary) -> Result<String, Failure> {
     let rig = Rig::start(binary, |_, _| Vec::new())?;
     succeeds(rig.etcdctl(None, &["put", "a", "b"])?)?;
@@ -111,14 +118,14 @@ fn serves(binary: &Binary) -> Result<String, Failure> {
     let config = certificates::client(&rig.authority, None, &["h2"]);
     let tunnel = Tunnel::open(rig.secure, &config)?;
     let mut client = Client::open(tunnel.address())?;
-    // Larger than any frame a plain port takes, and than what TLS sends at once.
+    // The value is larger than the largest HTTP/2 frame and than a TLS record.
     let value = vec![7; 1 << 20];
     answered(client.put(b"large", &value))?;
     let got = answered(client.range(&crate::differential::build::range(b"large", b"")))?;
     ensure(got.kvs.len() == 1 && got.kvs[0].value == value, || {
-        "a large value changed on its way".to_owned()
+        "a large value was corrupted in transit".to_owned()
     })?;
-    // Longer than the window that a stream begins with.
+    // This body is larger than the initial flow-control window of a stream.
     let put = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "QUFB".repeat(100_000));
     for (request, status, says) in [
         (Request::page("/version"), "200", "etcdserver"),
@@ -145,7 +152,7 @@ fn serves(binary: &Binary) -> Result<String, Failure> {
     {
         let secure = Secure::open(rig.secure, &certificates::client(&rig.authority, None, offers))?;
         ensure(secure.protocol().as_deref() == chosen, || {
-            format!("{offers:?}: chose {:?}", secure.protocol())
+            format!("ALPN offer {offers:?} selected {:?}", secure.protocol())
         })?;
     }
     let mut pages = Secure::open(rig.secure, &certificates::client(&rig.authority, None, &["http/1.1"]))?;
@@ -156,10 +163,10 @@ fn serves(binary: &Binary) -> Result<String, Failure> {
         ensure(found == status && body.contains(says), || format!("{path} over HTTP/1.1: {found} {body}"))?;
     }
     drop(rig.server.terminate()?);
-    Ok("etcdctl, calls and pages".to_owned())
+    Ok("etcdctl, gRPC and HTTP work".to_owned())
 }
 
-/// `--auto-tls`, on a port and on a name in the file system; the certificate stays the same.
+/// Checks `--auto-tls` on a TCP port and on a Unix socket. The generated certificate must survive a restart.
 fn own_certificate(binary: &Binary) -> Result<String, Failure> {
     let mut site = Site::new("auto-tls")?;
     let name = site.scratch().path().join("tls.sock");
@@ -175,10 +182,11 @@ fn own_certificate(binary: &Binary) -> Result<String, Failure> {
         succeeds(etcdctl(server, &blind, &["put", "a", value])?)?;
         let now = files.iter().map(std::fs::read).collect::<Result<Vec<_>, _>>()?;
         ensure(made.replace(now.clone()).is_none_or(|made| made == now), || {
-            "it made another one".to_owned()
+            "the certificate was generated again after a restart".to_owned()
         })?;
-        // Nobody vouches for it, and etcd's has a key that not all know: the handshake gets as far as that.
-        let config = certificates::client(&Authority::new("nobody"), None, &[]);
+        // The handshake must get far enough to fail on the certificate. It is self-signed, and etcd's uses a
+        // key type that not every client supports.
+        let config = certificates::client(&Authority::new("unrelated"), None, &[]);
         let error = Secure::over(UnixStream::connect(&name)?, &config).err().map(|error| error.to_string());
         ensure(
             error
@@ -187,8 +195,8 @@ fn own_certificate(binary: &Binary) -> Result<String, Failure> {
             || format!("{}: {error:?}", name.display()),
         )?;
         let (status, left) = running.terminate()?;
-        ensure(status.is_some(), || "it did not end".to_owned())?;
+        ensure(status.is_some(), || "the server did not exit on SIGTERM".to_owned())?;
         site = left;
     }
-    Ok("a certificate of its own".to_owned())
+    Ok("--auto-tls works".to_owned())
 }

@@ -1,5 +1,5 @@
-//! Certificates, authorities and revocations that change while the server runs: new connections go by the new files
-//! within a second, and open ones go on.
+//! Checks that certificates and CAs can be replaced while the server runs. New connections must use the new
+//! files, and existing connections must keep working.
 
 use std::fs;
 use std::sync::Arc;
@@ -7,18 +7,23 @@ use std::time::Duration;
 
 use rustls::ClientConfig;
 
-use super::{Failure, Rig, ensure, wait_until};
+use super::{Failure, HANG_TIMEOUT, Rig, Targets, ensure, wait_until};
 use crate::harness::certificates::{self, Authority};
 use crate::harness::secure::Secure;
 use crate::harness::server::Binary;
 
-/// New files hold within this.
+/// The target for the time until new connections use the new files.
 const EFFECTIVE_MAX: Duration = Duration::from_secs(1);
-/// Beyond which it does not come at all.
-const GIVEN_UP: Duration = Duration::from_secs(10);
 
-/// Replaces everything at once under `count` open connections. etcd follows certificates and keys, and no authorities.
-pub(super) fn certificates(binary: &Binary, count: usize, is_etcd: bool) -> Result<String, Failure> {
+/// Replaces the server certificate, its key and the trusted CA while `count` connections are open.
+///
+/// etcd reloads certificates and keys but not CAs, so the CA stays the same if `is_etcd` is set.
+pub(super) fn certificates(
+    binary: &Binary,
+    count: usize,
+    is_etcd: bool,
+    targets: &mut Targets,
+) -> Result<String, Failure> {
     let rig = Rig::start(binary, |dir, _| {
         vec!["--client-cert-auth".to_owned(), format!("--trusted-ca-file={}", dir.join("ca.crt").display())]
     })?;
@@ -26,7 +31,7 @@ pub(super) fn certificates(binary: &Binary, count: usize, is_etcd: bool) -> Resu
     let mut open = Vec::new();
     for _ in 0..count {
         let mut secure = Secure::open(rig.secure, &before)?;
-        // Whoever says nothing is not waited for.
+        // Send a request, because the server closes connections that never send one.
         secure.get("/health")?;
         open.push(secure);
     }
@@ -44,20 +49,22 @@ pub(super) fn certificates(binary: &Binary, count: usize, is_etcd: bool) -> Resu
             .and_then(|mut secure| secure.get("/health"))
             .is_ok_and(|(status, _)| status == 200)
     };
-    let took = wait_until(GIVEN_UP, || enters(&after));
-    ensure(took.is_some_and(|took| took <= EFFECTIVE_MAX), || format!("new files hold after {took:?}"))?;
-    // They trust the old authority, which vouches for nobody here any more.
-    ensure(!enters(&before), || "the old certificate is still shown".to_owned())?;
+    let took = wait_until(HANG_TIMEOUT, || enters(&after)).ok_or_else(|| {
+        Failure::Wrong(format!("the new certificates are not in use after {HANG_TIMEOUT:?}"))
+    })?;
+    targets.at_most("certificate rotation time", took, EFFECTIVE_MAX);
+    // This client trusts only the old CA, which did not sign the new server certificate.
+    ensure(!enters(&before), || "the server still presents the old certificate".to_owned())?;
     ask_all(&mut open)?;
-    let took = took.unwrap_or_default().as_millis();
-    Ok(format!("new certificates after {took} ms under {count} connections"))
+    let took = took.as_millis();
+    Ok(format!("certificates rotated in {took} ms with {count} open connections"))
 }
 
-/// No request of an open connection fails.
+/// Checks that a request succeeds on each of the open connections.
 fn ask_all(open: &mut [Secure]) -> Result<(), Failure> {
     for secure in open {
         let (status, body) = secure.get("/health")?;
-        ensure(status == 200, || format!("an open connection is told {status} {body}"))?;
+        ensure(status == 200, || format!("an existing connection got {status} {body}"))?;
     }
     Ok(())
 }

@@ -1,7 +1,9 @@
-//! One connection: it opens streams, keeps its side of flow control, answers SETTINGS and PINGs, and gathers
-//! what comes back for each stream. Blocking, one thread; many streams may be open at once.
+//! The client side of an HTTP/2 connection.
+//!
+//! The connection opens streams, obeys flow control, acknowledges SETTINGS and PING frames, and collects the
+//! frames received on each stream. It is blocking and has no background thread, so frames are processed only
+//! during a method call. Many streams may be open at once.
 
-/// Calls of many messages.
 mod streaming;
 
 use std::collections::BTreeMap;
@@ -14,66 +16,71 @@ use fluke_hpack::Decoder;
 use super::frame::{FRAME_SIZE_MAX, Frame, FrameKind, flag};
 use super::grpc::{Message, Request, Status, messages};
 
-/// What a client says first (RFC 9113 §3.4).
+/// The client connection preface (RFC 9113 §3.4).
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// No answer for this long is an answer: the server hangs. Longer than etcd's own request timeout of 7 s.
-pub const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// Default timeout for reads and writes. It only detects hangs, and is much longer than etcd's own request
+/// timeout of 7 s.
+pub const ANSWER_MAX: Duration = Duration::from_secs(30);
 const SETTING_INITIAL_WINDOW_SIZE: u16 = 0x4;
 const WINDOW_DEFAULT: i64 = 65_535;
 const WINDOW_MAX: u32 = 0x7fff_ffff;
 
-/// A stream of one connection.
+/// Identifies a stream within one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(u32);
 
-/// How a stream ended.
+/// The way in which a stream ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// END_STREAM.
+    /// The server sent END_STREAM.
     Stream,
-    /// RST_STREAM with this code.
+    /// The server sent RST_STREAM with this error code.
     Reset(u32),
-    /// GOAWAY with this code and debug data, which did not promise to finish the stream.
+    /// The server sent GOAWAY with this error code and debug data, and a last stream ID below this stream's.
     GoAway(u32, String),
-    /// The connection was closed.
+    /// The connection was closed or reset.
     Closed,
 }
 
-/// All that came back on one stream.
+/// Everything that was received on one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// The header blocks in order; the last one holds the trailers.
+    /// The header blocks in order. For a gRPC call, the last one holds the trailers.
     pub blocks: Vec<Vec<(String, String)>>,
-    /// All DATA bytes.
+    /// The contents of all DATA frames.
     pub body: Vec<u8>,
-    /// Frames in order, DATA frames in a row written once: `HEADERS DATA HEADERS+END`.
+    /// The sequence of frame types, with consecutive DATA frames listed once: `HEADERS DATA HEADERS+END`.
     pub shape: String,
-    /// How it ended.
+    /// The way in which the stream ended.
     pub end: End,
 }
 
 impl Answer {
-    /// The gRPC status, from the last header block.
+    /// Returns the gRPC status from the last header block, if it has one.
     pub fn status(&self) -> Option<Status> {
         Status::from_headers(self.blocks.last()?)
     }
 
-    /// The messages of the body.
+    /// Splits the body into gRPC messages.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body is not a sequence of complete, valid messages.
     pub fn messages(&self) -> io::Result<Vec<Message>> {
         messages(&self.body)
     }
 }
 
-/// What is known of a stream so far.
+/// The state of a stream, including everything received on it so far.
 #[derive(Debug, Default)]
 struct Stream {
     blocks: Vec<Vec<(String, String)>>,
     body: Vec<u8>,
-    /// Bytes of the body that were taken as messages.
+    /// Number of bytes at the start of `body` that have already been returned as messages.
     read: usize,
     shape: Vec<&'static str>,
     end: Option<End>,
-    /// What the server lets us send; may be negative (RFC 9113 §6.9.2).
+    /// The send window in bytes. It can become negative (RFC 9113 §6.9.2).
     window: i64,
 }
 
@@ -89,7 +96,7 @@ impl Stream {
     }
 }
 
-/// A connection to a server.
+/// An HTTP/2 connection to a server, without TLS.
 pub struct Conn {
     writer: TcpStream,
     reader: BufReader<TcpStream>,
@@ -98,9 +105,9 @@ pub struct Conn {
     next_stream: u32,
     window: i64,
     window_initial: i64,
-    /// Bytes of DATA for which the server has no new credit yet.
+    /// Number of DATA bytes received since the last connection-level WINDOW_UPDATE was sent.
     uncredited: usize,
-    /// A header block still waiting for CONTINUATION frames.
+    /// An incomplete header block that is waiting for CONTINUATION frames.
     partial: Option<Frame>,
     server_settings: Vec<(u16, u32)>,
 }
@@ -115,12 +122,21 @@ impl std::fmt::Debug for Conn {
 }
 
 impl Conn {
-    /// Waits so long for an answer, where one may take longer than [`ANSWER_MAX`].
+    /// Sets the read timeout, which is [`RESPONSE_TIMEOUT`] by default.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `timeout` is zero.
     pub fn set_patience(&mut self, patience: Duration) -> io::Result<()> {
         self.writer.set_read_timeout(Some(patience))
     }
 
-    /// Connects and sends the preface; the server may send as much as it likes.
+    /// Connects and sends the preface. The receive windows are set to their maximum, so that flow control
+    /// does not slow the server down.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection cannot be established.
     pub fn open(address: SocketAddr) -> io::Result<Conn> {
         let mut writer = TcpStream::connect(address)?;
         writer.set_nodelay(true)?;
@@ -147,13 +163,24 @@ impl Conn {
         })
     }
 
-    /// Sends `request` and waits for its whole answer.
+    /// Sends `request` and waits for the complete response.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O or HTTP/2 error, including a timeout.
     pub fn exchange(&mut self, request: &Request) -> io::Result<Answer> {
         let stream = self.start(request)?;
         self.finish(stream)
     }
 
-    /// Sends `request` as far as flow control lets it without an answer on this stream.
+    /// Sends `request` on a new stream without waiting for the response.
+    ///
+    /// This blocks while the send window is exhausted. If the server ends the stream early, the rest of the
+    /// body is not sent.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O or HTTP/2 error, including a timeout.
     pub fn start(&mut self, request: &Request) -> io::Result<StreamId> {
         let id = self.next_stream;
         self.next_stream += 2;
@@ -177,51 +204,61 @@ impl Conn {
             Frame::new(FrameKind::Data, flags, id, &rest[..len]).write(&mut bytes)?;
             rest = &rest[len..];
             self.window -= len as i64;
-            self.streams.get_mut(&id).expect("just inserted").window -= len as i64;
+            self.streams.get_mut(&id).expect("the stream was inserted above").window -= len as i64;
         }
         self.writer.write_all(&bytes)?;
         Ok(StreamId(id))
     }
 
-    /// Sends headers that end the stream at once, whatever the body of `request`.
-    pub fn start_bare(&mut self, request: &Request) -> io::Result<StreamId> {
-        let id = self.next_stream;
-        self.next_stream += 2;
-        self.streams.insert(id, Stream { window: self.window_initial, ..Stream::default() });
-        let mut bytes = Vec::new();
-        write_headers(&mut bytes, id, &encode(&request.headers), flag::END_STREAM)?;
-        self.writer.write_all(&bytes)?;
-        Ok(StreamId(id))
-    }
-
-    /// Waits until `stream` has ended. Errors: `TimedOut` (or `WouldBlock`) when nothing came for [`ANSWER_MAX`].
+    /// Waits until `stream` has ended and returns everything received on it.
+    ///
+    /// # Errors
+    ///
+    /// Returns `TimedOut` or `WouldBlock` if nothing arrives within the read timeout, and other errors for
+    /// I/O or HTTP/2 failures.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `stream` has already been finished or cancelled.
     pub fn finish(&mut self, stream: StreamId) -> io::Result<Answer> {
         while self.streams[&stream.0].end.is_none() {
             self.pump()?;
         }
-        let stream = self.streams.remove(&stream.0).expect("indexed above");
-        let end = stream.end.expect("checked above");
+        let stream = self.streams.remove(&stream.0).expect("the loop above found the stream");
+        let end = stream.end.expect("the loop above waited for the end");
         Ok(Answer { blocks: stream.blocks, body: stream.body, shape: stream.shape.join(" "), end })
     }
 
-    /// The settings that the server has announced so far.
+    /// Returns the identifiers and values of all settings received so far, in order.
     pub fn server_settings(&self) -> &[(u16, u32)] {
         &self.server_settings
     }
 
-    /// Sends one frame as it is.
+    /// Sends one frame without validating it or applying flow control.
+    ///
+    /// # Errors
+    ///
+    /// Fails if writing to the connection fails.
     pub fn send(&mut self, frame: &Frame) -> io::Result<()> {
         let mut bytes = Vec::new();
         frame.write(&mut bytes)?;
         self.writer.write_all(&bytes)
     }
 
-    /// Closes the connection for both directions.
+    /// Shuts the connection down in both directions.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket is no longer connected.
     pub fn close(&mut self) -> io::Result<()> {
         self.writer.shutdown(Shutdown::Both)
     }
 
-    /// Reads frames until the server closes the connection, and ends all streams with that.
+    /// Processes frames until the server closes the connection, which ends all open streams.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O or HTTP/2 error, including a timeout.
     pub fn drain(&mut self) -> io::Result<()> {
         loop {
             match self.pump() {
@@ -232,7 +269,8 @@ impl Conn {
         }
     }
 
-    /// Handles one frame; the end of the connection ends every open stream.
+    /// Reads and handles one frame. If the connection has closed, ends every open stream instead, or returns
+    /// the error if there is none.
     fn pump(&mut self) -> io::Result<()> {
         let frame = match Frame::read(&mut self.reader) {
             Ok(frame) => frame,
@@ -261,7 +299,7 @@ impl Conn {
 
     fn on_data(&mut self, frame: &Frame) -> io::Result<()> {
         self.uncredited += frame.payload.len();
-        // Not for each short answer: the send would count as time of the call.
+        // Batch the window updates. Sending one for every small response would add to the measured latency.
         if self.uncredited >= FRAME_SIZE_MAX {
             let credit = std::mem::take(&mut self.uncredited);
             self.send(&window_update(0, credit as u32))?;
@@ -356,14 +394,19 @@ fn window_update(stream: u32, credit: u32) -> Frame {
     Frame::new(FrameKind::WindowUpdate, 0, stream, credit.to_be_bytes())
 }
 
-/// The headers of `request` as frames, the first of them with these flags beside END_HEADERS.
+/// Encodes the headers of `request` as HEADERS and CONTINUATION frames. `flags` are added to the first frame,
+/// and END_HEADERS to the last.
+///
+/// # Errors
+///
+/// The frames are written to memory, so no error occurs in practice.
 pub fn header_frames(stream: u32, request: &Request, flags: u8) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     write_headers(&mut bytes, stream, &encode(&request.headers), flags)?;
     Ok(bytes)
 }
 
-/// Writes a header block as HEADERS and as many CONTINUATION frames as it needs.
+/// Writes a header block as one HEADERS frame and as many CONTINUATION frames as needed.
 fn write_headers(to: &mut Vec<u8>, stream: u32, block: &[u8], first_flags: u8) -> io::Result<()> {
     let mut kind = FrameKind::Headers;
     let mut chunks = block.chunks(FRAME_SIZE_MAX).peekable();
@@ -378,7 +421,8 @@ fn write_headers(to: &mut Vec<u8>, stream: u32, block: &[u8], first_flags: u8) -
     Ok(())
 }
 
-/// Literal fields without indexing and without Huffman coding (RFC 7541 §6.2.2): what is sent is what is read.
+/// Encodes headers as literals without indexing or Huffman coding (RFC 7541 §6.2.2), so that names and values
+/// appear on the wire exactly as given.
 fn encode(headers: &[(String, String)]) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in headers {
@@ -391,7 +435,7 @@ fn encode(headers: &[(String, String)]) -> Vec<u8> {
     block
 }
 
-/// An integer with a seven-bit prefix (RFC 7541 §5.1).
+/// Encodes an integer with a seven-bit prefix (RFC 7541 §5.1).
 fn encode_length(block: &mut Vec<u8>, len: usize) {
     const PREFIX_MAX: usize = 127;
     if len < PREFIX_MAX {
@@ -420,7 +464,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_survive_the_trip() {
+    fn headers_round_trip_through_hpack() {
         for len in [0, 1, 126, 127, 128, 254, 255, 300, 20_000] {
             let headers = vec![("x-long".to_owned(), "v".repeat(len)), (":path".to_owned(), "/".to_owned())];
             assert_eq!(decode(&mut Decoder::new(), &encode(&headers)).unwrap(), headers);
@@ -428,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn long_blocks_continue() {
+    fn large_header_block_uses_a_continuation_frame() {
         let mut bytes = Vec::new();
         write_headers(&mut bytes, 3, &vec![0; FRAME_SIZE_MAX + 1], flag::END_STREAM).unwrap();
         let mut rest = bytes.as_slice();

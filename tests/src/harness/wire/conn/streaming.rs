@@ -1,4 +1,4 @@
-//! Calls whose messages go and come one by one.
+//! Streaming gRPC calls, whose messages are sent and received one at a time.
 
 use std::io::{self, BufRead, Write};
 use std::time::{Duration, Instant};
@@ -10,12 +10,20 @@ use crate::harness::wire::grpc::{Request, frame_message};
 const CANCEL: u32 = 8;
 
 impl Conn {
-    /// Opens a call and sends its headers alone.
+    /// Opens a call to the method at `path` and sends only its headers.
+    ///
+    /// # Errors
+    ///
+    /// Fails if writing to the connection fails.
     pub fn open_stream(&mut self, path: &str) -> io::Result<StreamId> {
         self.start(&Request { body: Vec::new(), end: false, ..Request::grpc(path, &[]) })
     }
 
-    /// Sends the next message, which is expected to be shorter than any window.
+    /// Sends one message. Flow control is not checked, so the message must fit into the send window.
+    ///
+    /// # Errors
+    ///
+    /// Fails if writing to the connection fails.
     pub fn say(&mut self, stream: StreamId, message: &[u8]) -> io::Result<()> {
         let mut bytes = Vec::new();
         for part in frame_message(message, false).chunks(FRAME_SIZE_MAX) {
@@ -24,23 +32,36 @@ impl Conn {
         self.writer.write_all(&bytes)
     }
 
-    /// Says that no message follows.
+    /// Closes the sending side of `stream`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if writing to the connection fails.
     pub fn half_close(&mut self, stream: StreamId) -> io::Result<()> {
         self.send(&Frame::new(FrameKind::Data, flag::END_STREAM, stream.0, []))
     }
 
-    /// Gives the call up.
+    /// Cancels the call with RST_STREAM and discards everything received on it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if writing to the connection fails.
     pub fn cancel(&mut self, stream: StreamId) -> io::Result<()> {
         self.streams.remove(&stream.0);
         self.send(&Frame::new(FrameKind::RstStream, 0, stream.0, CANCEL.to_be_bytes()))
     }
 
-    /// Whether the server ended the call; then [`Conn::finish`] says how.
+    /// Returns whether the call has ended. If the server ended it, [`Conn::finish`] returns the details.
     pub fn has_ended(&self, stream: StreamId) -> bool {
         self.streams.get(&stream.0).is_none_or(|stream| stream.end.is_some())
     }
 
-    /// The next message of a call; `None` if none comes within `limit`, or the call has ended.
+    /// Returns the next message of a call, or `None` if the call has ended or no message arrives within
+    /// `limit`.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O or HTTP/2 error.
     pub fn hear(&mut self, stream: StreamId, limit: Duration) -> io::Result<Option<Vec<u8>>> {
         let deadline = Instant::now() + limit;
         loop {
@@ -54,7 +75,7 @@ impl Conn {
         }
     }
 
-    /// Takes the first message of those that have come, without looking for more.
+    /// Returns the next message that has already been received in full, without reading from the socket.
     pub fn take_message(&mut self, stream: StreamId) -> Option<Vec<u8>> {
         let stream = self.streams.get_mut(&stream.0)?;
         let rest = stream.body.get(stream.read..)?;
@@ -68,8 +89,14 @@ impl Conn {
         Some(message)
     }
 
-    /// Takes what has come of the body of an answer, whatever it is part of, and waits if that is nothing; `None` at the
-    /// end. For bodies too long to gather.
+    /// Removes and returns the body bytes received so far, regardless of message boundaries.
+    ///
+    /// If there are none, it waits for some. It returns `None` once the stream has ended. Use it for bodies
+    /// that are too large to collect in memory.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O or HTTP/2 error, including a timeout.
     pub fn take_body(&mut self, stream: StreamId) -> io::Result<Option<Vec<u8>>> {
         loop {
             let Some(stream) = self.streams.get_mut(&stream.0) else { return Ok(None) };
@@ -83,7 +110,8 @@ impl Conn {
         }
     }
 
-    /// Waits for a byte without taking it, so that no frame is read in half.
+    /// Waits until a byte is available or `deadline` passes. Nothing is consumed, so reaching the deadline
+    /// cannot leave a frame half read.
     fn has_input(&mut self, deadline: Instant) -> io::Result<bool> {
         let wait = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
         self.writer.set_read_timeout(Some(wait))?;
@@ -98,5 +126,5 @@ impl Conn {
     }
 }
 
-/// Bytes of messages that were taken are kept up to here.
+/// Consumed messages are removed from a stream's buffer once they exceed this many bytes.
 const READ_KEPT: usize = 1 << 20;

@@ -1,13 +1,13 @@
-//! How long requests took, a minute at a time, and those that took too long.
+//! Collects the request latencies of a soak run by minute, and groups slow requests into stalls.
 
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// On a quiet disk no request may take longer.
+/// The latency above which a request counts as slow. No request should exceed it on an idle host.
 pub const SLOW: Duration = Duration::from_millis(100);
 
-/// Filled by all clients.
+/// The latency records, shared by all clients.
 #[derive(Debug, Default)]
 pub struct Journal(Mutex<Pages>);
 
@@ -17,26 +17,26 @@ struct Pages {
     stalls: Vec<Stall>,
 }
 
-/// What happened since the last line.
+/// The latencies since the previous row of the table.
 #[derive(Debug, Default)]
 pub struct Minute {
     times: Vec<Duration>,
-    /// The slowest, and what it was.
+    /// The latency and the name of the slowest request.
     pub slowest: (Duration, &'static str),
-    /// The slowest list of everything; as long as its data, it is not held against [`SLOW`].
+    /// The duration of the slowest full list. It depends on the amount of data, so [`SLOW`] does not apply.
     pub list: Duration,
-    /// How late the clients were themselves.
+    /// The longest delay between the scheduled and the actual send time of a request.
     pub late: Duration,
 }
 
-/// Requests that took longer than [`SLOW`] and waited at the same time.
+/// A group of overlapping requests that each took longer than [`SLOW`].
 #[derive(Clone, Copy, Debug)]
 pub struct Stall {
-    /// When the first of them was sent.
+    /// The time at which the first request was sent.
     pub sent: Instant,
-    /// When the last one was answered.
+    /// The time at which the last response arrived.
     pub answered: Instant,
-    /// From the beginning of the run to `sent`.
+    /// The time from the start of the run to `sent`.
     since: Duration,
     count: usize,
     slowest: (Duration, &'static str),
@@ -45,12 +45,19 @@ pub struct Stall {
 impl fmt::Display for Stall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seconds, (took, what)) = (self.since.as_secs(), self.slowest);
-        write!(f, "{}:{:02} {} requests up to {took:.0?}, {what}", seconds / 60, seconds % 60, self.count)
+        write!(
+            f,
+            "{}:{:02} {} slow requests, up to {took:.0?} ({what})",
+            seconds / 60,
+            seconds % 60,
+            self.count
+        )
     }
 }
 
 impl Journal {
-    /// A request that was sent at `sent`, which was `since` the beginning of the run.
+    /// Records a request that was sent at `sent` and took `elapsed`. `since` is the time from the start of
+    /// the run to `sent`.
     pub fn note(&self, what: &'static str, since: Duration, sent: Instant, took: Duration) {
         let mut pages = self.lock();
         pages.minute.times.push(took);
@@ -70,24 +77,24 @@ impl Journal {
         }
     }
 
-    /// A list of everything.
+    /// Records the duration of a full list.
     pub fn note_list(&self, took: Duration) {
         let list = &mut self.lock().minute.list;
         *list = took.max(*list);
     }
 
-    /// A request was due so long before it was sent.
+    /// Records that a request was sent `late` after its scheduled time.
     pub fn note_late(&self, late: Duration) {
         let most = &mut self.lock().minute.late;
         *most = late.max(*most);
     }
 
-    /// The minute so far; the next one begins.
+    /// Returns the latencies of the current minute and starts a new one.
     pub fn take_minute(&self) -> Minute {
         std::mem::take(&mut self.lock().minute)
     }
 
-    /// All stalls.
+    /// Returns all stalls so far.
     pub fn stalls(&self) -> Vec<Stall> {
         self.lock().stalls.clone()
     }
@@ -98,12 +105,12 @@ impl Journal {
 }
 
 impl Minute {
-    /// Requests.
+    /// Returns the number of requests.
     pub fn count(&self) -> usize {
         self.times.len()
     }
 
-    /// The time that `percent` of them did not exceed; zero if there was none.
+    /// Returns the latency at the percentile `percent` (0 to 100), or zero if there were no requests.
     pub fn percentile(&mut self, percent: usize) -> Duration {
         self.times.sort_unstable();
         let last = self.times.len().saturating_sub(1);

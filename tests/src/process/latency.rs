@@ -1,23 +1,27 @@
-//! How long requests took, in a few numbers.
+//! Summarizes request latencies as percentiles.
 
 use std::fmt;
 use std::time::Duration;
 
-/// Percentiles.
+/// The percentiles of a set of latency samples.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
-    /// Half took no longer.
+    /// The median latency.
     pub p50: Duration,
-    /// Of a hundred, one took longer.
+    /// The 99th percentile.
     pub p99: Duration,
-    /// The longest.
+    /// The highest latency.
     pub max: Duration,
-    /// How many there were.
+    /// The number of samples.
     pub count: usize,
 }
 
 impl Times {
-    /// Of `times`, which are not empty.
+    /// Summarizes the samples in `times`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `times` is empty.
     pub fn of(mut times: Vec<Duration>) -> Times {
         times.sort_unstable();
         let at = |percent: usize| times[times.len() * percent / 100];
@@ -28,6 +32,6 @@ impl Times {
 impl fmt::Display for Times {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Times { p50, p99, max, count } = self;
-        write!(f, "p50 {p50:.2?} p99 {p99:.2?} max {max:.0?} of {count}")
+        write!(f, "p50 {p50:.2?} p99 {p99:.2?} max {max:.0?} ({count} samples)")
     }
 }

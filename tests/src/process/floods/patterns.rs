@@ -1,5 +1,7 @@
-//! What hostile and broken clients send. One thread each, about 20 MB/s at most, so that what is measured is the server
-//! and not who shares its cores.
+//! The traffic patterns of the `floods` check. Each one exercises one of the server's own limits.
+//!
+//! A pattern runs on one thread and sends at most about 20 MB/s, so that the check measures the server and
+//! not the competition for CPUs.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,56 +14,63 @@ use crate::harness::wire::{
     Frame, FrameKind, PREFACE, Request, compress, flag, frame_message, header_frames,
 };
 
-/// A kind of client.
+/// A traffic pattern that exercises one limit.
 pub struct Attack {
-    /// What reports call it.
+    /// The name of the limit, as it appears in the report.
     pub name: &'static str,
-    /// What the server's log must say of it; none if its deadline is longer than the short form of the check.
+    /// The reason that the server must log. It is `None` if a short run does not last long enough to require
+    /// one.
     pub reason: Option<&'static str>,
-    /// Attacks until the flag is set.
+    /// Sends the traffic to the address until the flag is set.
     pub run: fn(SocketAddr, &AtomicBool) -> io::Result<()>,
 }
 
-/// All kinds.
+/// All patterns, in the order in which they run.
 pub const KINDS: &[Attack] = &[
-    Attack { name: "rapid reset", reason: Some("too_many_resets"), run: rapid_reset },
-    Attack { name: "made you reset", reason: Some("too_many_resets"), run: made_you_reset },
-    Attack { name: "continuation", reason: Some("too_many_continuations"), run: continuation },
-    Attack { name: "settings", reason: Some("too_many_settings"), run: settings },
-    Attack { name: "ping", reason: Some("too_many_pings"), run: ping },
-    Attack { name: "empty data", reason: Some("too_many_idle_frames"), run: empty_data },
-    Attack { name: "window updates", reason: Some("too_many_window_updates"), run: window_updates },
-    Attack { name: "hpack bomb", reason: Some("too_many_resets"), run: hpack_bomb },
-    Attack { name: "oversized", reason: None, run: oversized },
-    Attack { name: "zero window", reason: None, run: zero_window },
-    Attack { name: "deaf", reason: None, run: deaf },
-    Attack { name: "slow body", reason: None, run: slow_body },
-    Attack { name: "half open", reason: None, run: half_open },
-    Attack { name: "other protocols", reason: Some("unknown protocol"), run: other_protocols },
+    Attack { name: "client resets", reason: Some("too_many_resets"), run: rapid_reset },
+    Attack { name: "server resets", reason: Some("too_many_resets"), run: made_you_reset },
+    Attack { name: "CONTINUATION frames", reason: Some("too_many_continuations"), run: continuation },
+    Attack { name: "SETTINGS frames", reason: Some("too_many_settings"), run: settings },
+    Attack { name: "PING frames", reason: Some("too_many_pings"), run: ping },
+    Attack { name: "idle frames", reason: Some("too_many_idle_frames"), run: empty_data },
+    Attack { name: "WINDOW_UPDATE frames", reason: Some("too_many_window_updates"), run: window_updates },
+    Attack { name: "header list size", reason: Some("too_many_resets"), run: hpack_bomb },
+    Attack { name: "message size", reason: None, run: oversized },
+    Attack { name: "queued responses", reason: None, run: zero_window },
+    Attack { name: "unsent output", reason: None, run: deaf },
+    Attack { name: "partial messages", reason: None, run: slow_body },
+    Attack { name: "handshake timeout", reason: None, run: half_open },
+    Attack { name: "protocol detection", reason: Some("unknown protocol"), run: other_protocols },
 ];
 
-/// Key of a value that is long to answer.
+/// The key of a large value, which makes responses expensive.
 const LONG: &str = "long";
 const LONG_LEN: usize = 60_000;
-/// Calls that one connection may have open; the ledger allows twice as many.
+/// The number of calls that a pattern opens on one connection. The connection's memory limit allows twice as
+/// many.
 const CALLS: u32 = 16_000;
-/// Bytes written in one go, and the pause behind them.
+/// The number of bytes per write.
 const CHUNK: usize = 64 << 10;
+/// The delay after each write of a large buffer.
 const PAUSE: Duration = Duration::from_millis(2);
-/// How long a write may take before the server is taken not to listen any more.
+/// The time after which a blocked write is taken to mean that the server has stopped reading.
 const WRITE_MAX: Duration = Duration::from_millis(500);
 
-/// Writes what some of the attacks ask for.
+/// Writes the large value that some patterns read.
+///
+/// # Errors
+///
+/// Fails if the put fails.
 pub fn prepare(address: SocketAddr) -> io::Result<()> {
     let answer = Client::open(address)?.put(LONG.as_bytes(), &vec![b'v'; LONG_LEN])?;
     answer.map(drop).map_err(|status| io::Error::other(format!("{status:?}")))
 }
 
-/// A connection of an attacker.
+/// A raw connection of a flooding client.
 struct Socket<'a> {
     stream: TcpStream,
     over: &'a AtomicBool,
-    /// What comes is read and thrown away, unless it is the attack not to.
+    /// Whether incoming data is read and discarded. Otherwise it is left in the socket.
     listens: bool,
 }
 
@@ -74,7 +83,7 @@ impl<'a> Socket<'a> {
         Ok(Socket { stream, over, listens: true })
     }
 
-    /// A connection that has said hello, with this initial window for its streams.
+    /// Connects and sends the HTTP/2 preface, with `window` as the initial window size of its streams.
     fn hello(address: SocketAddr, over: &'a AtomicBool, window: u32) -> io::Result<Socket<'a>> {
         let mut socket = Socket::connect(address, over)?;
         let setting = [&4u16.to_be_bytes()[..], &window.to_be_bytes()].concat();
@@ -82,7 +91,7 @@ impl<'a> Socket<'a> {
         Ok(socket)
     }
 
-    /// Sends, at the attackers' pace; false when the connection is over.
+    /// Sends `bytes` at a limited rate. Returns false if the connection has failed or the flood is over.
     fn send(&mut self, bytes: &[u8]) -> bool {
         for chunk in bytes.chunks(CHUNK) {
             if self.over.load(Ordering::Relaxed) || self.stream.write_all(chunk).is_err() || !self.listen() {
@@ -95,7 +104,7 @@ impl<'a> Socket<'a> {
         true
     }
 
-    /// Reads what is there; false at the end.
+    /// Discards all available input. Returns false if the connection is closed.
     fn listen(&mut self) -> bool {
         let mut buffer = [0; CHUNK];
         while self.listens {
@@ -109,7 +118,8 @@ impl<'a> Socket<'a> {
     }
 }
 
-/// Connects again and again, and sends what `bytes` gives until the server has had enough.
+/// Sends the output of `bytes` for rounds 0, 1, 2 and so on, and starts over on a new connection whenever the
+/// server closes the current one.
 fn flood(
     address: SocketAddr,
     over: &AtomicBool,
@@ -126,7 +136,7 @@ fn flood(
     Ok(())
 }
 
-/// The frames of a thousand streams of each round.
+/// Concatenates the frames that `each` returns for the 1,000 stream IDs of `round`.
 fn streams(round: u32, mut each: impl FnMut(u32) -> io::Result<Vec<u8>>) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
     for n in 0..1000 {
@@ -137,16 +147,16 @@ fn streams(round: u32, mut each: impl FnMut(u32) -> io::Result<Vec<u8>>) -> io::
 
 fn frame(kind: FrameKind, flags: u8, stream: u32, payload: impl Into<Vec<u8>>) -> Vec<u8> {
     let mut out = Vec::new();
-    Frame::new(kind, flags, stream, payload).write(&mut out).expect("a vector takes every byte");
+    Frame::new(kind, flags, stream, payload).write(&mut out).expect("writing to a Vec cannot fail");
     out
 }
 
-/// The fields of a call, without its end.
+/// Returns the header frames that open a call without ending the stream.
 fn head(path: &str, stream: u32) -> io::Result<Vec<u8>> {
     header_frames(stream, &Request::grpc(path, b""), 0)
 }
 
-/// A whole get of the long value.
+/// Returns a complete `Range` request for the large value.
 fn long_get(stream: u32) -> io::Result<Vec<u8>> {
     let request = Request::grpc(RANGE, &[&[0x0a, LONG.len() as u8], LONG.as_bytes()].concat());
     let body = frame(FrameKind::Data, flag::END_STREAM, stream, request.body.clone());
@@ -157,21 +167,21 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const CANCEL: [u8; 4] = 8u32.to_be_bytes();
 
-/// CVE-2023-44487.
+/// Exceeds the limit on streams that the client resets.
 fn rapid_reset(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     flood(address, over, |round| {
         streams(round, |id| Ok([long_get(id)?, frame(FrameKind::RstStream, 0, id, CANCEL)].concat()))
     })
 }
 
-/// CVE-2025-8671: errors that the server must answer with a reset.
+/// Exceeds the limit on streams that the server resets because of the client's errors.
 fn made_you_reset(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     flood(address, over, |round| {
         streams(round, |id| Ok([long_get(id)?, frame(FrameKind::WindowUpdate, 0, id, [0; 4])].concat()))
     })
 }
 
-/// The CVE-2024-27316 class.
+/// Exceeds the limit on CONTINUATION frames in one header block.
 fn continuation(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     flood(address, over, |round| {
         let start = if round == 0 { frame(FrameKind::Headers, 0, 1, []) } else { Vec::new() };
@@ -179,15 +189,18 @@ fn continuation(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     })
 }
 
+/// Exceeds the rate limit on SETTINGS frames.
 fn settings(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     let pairs = [0, 4, 0, 0, 0, 1, 0, 4, 0, 0, 0xff, 0xff].repeat(100);
     flood(address, over, |_| Ok(frame(FrameKind::Settings, 0, 0, pairs.clone()).repeat(50)))
 }
 
+/// Exceeds the rate limit on PING frames.
 fn ping(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     flood(address, over, |_| Ok(frame(FrameKind::Ping, 0, 0, *b"flooding").repeat(4000)))
 }
 
+/// Exceeds the rate limit on frames that carry no work.
 fn empty_data(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     flood(address, over, |round| {
         let start = if round == 0 { head(PUT, 1)? } else { Vec::new() };
@@ -195,23 +208,24 @@ fn empty_data(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     })
 }
 
+/// Exceeds the rate limit on WINDOW_UPDATE frames.
 fn window_updates(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     flood(address, over, |_| Ok(frame(FrameKind::WindowUpdate, 0, 0, 1u32.to_be_bytes()).repeat(5000)))
 }
 
-/// One entry of 4,000 bytes in the table, and then a thousand references to it for each stream.
+/// Exceeds the limit on the decoded size of a header list.
 fn hpack_bomb(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     let mut entry = vec![0x40, 1, b'a', 0x7f, 0xa1, 0x1e];
     entry.resize(entry.len() + 4000, b'x');
     flood(address, over, |round| {
-        let bomb = |id| frame(FrameKind::Headers, flag::END_HEADERS | flag::END_STREAM, id, [0xbe; 1000]);
+        let block = |id| frame(FrameKind::Headers, flag::END_HEADERS | flag::END_STREAM, id, [0xbe; 1000]);
         let start = frame(FrameKind::Headers, flag::END_HEADERS | flag::END_STREAM, 1, entry.clone());
-        let bombs = streams(round, |id| Ok(bomb(id + 2)))?;
+        let bombs = streams(round, |id| Ok(block(id + 2)))?;
         Ok(if round == 0 { [start, bombs].concat() } else { bombs })
     })
 }
 
-/// A message that announces 4 GiB for each stream, and first of all gzip that grows beyond every limit.
+/// Exceeds the limit on the size of a message, both as declared and after decompression.
 fn oversized(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     let bomb = frame_message(&compress(&vec![0; 8 << 20]), true);
     let mut packed = header_frames(1, &Request::grpc(PUT, b"").with("grpc-encoding", "gzip"), 0)?;
@@ -229,7 +243,7 @@ fn oversized(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     })
 }
 
-/// Asks for long answers, and never opens a window for them.
+/// Exercises the memory limit for responses that wait for flow control.
 fn zero_window(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     let mut socket = Socket::hello(address, over, 0)?;
     for n in 0..CALLS {
@@ -241,7 +255,7 @@ fn zero_window(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     Ok(())
 }
 
-/// Asks for long answers, and never reads from the socket.
+/// Exercises the limit on output that the socket has not accepted.
 fn deaf(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     let mut socket = Socket::hello(address, over, (1 << 31) - 1)?;
     socket.listens = false;
@@ -255,7 +269,7 @@ fn deaf(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     Ok(())
 }
 
-/// Begins puts of a megabyte by the thousand and ends none.
+/// Exercises the memory limit for request messages that are incomplete.
 fn slow_body(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     let part = [&[0, 0, 0x10, 0, 0][..], &[b'v'; 9000]].concat();
     flood(address, over, |round| {
@@ -263,7 +277,7 @@ fn slow_body(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     })
 }
 
-/// Connections that say nothing, or a letter now and then.
+/// Exercises the timeouts for connections that have not completed their preface or first request.
 fn half_open(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     let mut sockets = Vec::new();
     for n in 0..200 {
@@ -273,14 +287,14 @@ fn half_open(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
         sockets.push(socket);
     }
     while !over.load(Ordering::Relaxed) {
-        // Those that were recognised as HTTP/1 go on with their head, slowly.
+        // Keep the HTTP/1 connections active.
         sockets.iter_mut().skip(3).step_by(5).for_each(|socket| _ = socket.send(b"x"));
         thread::sleep(Duration::from_millis(200));
     }
     Ok(())
 }
 
-/// TLS on the plain port, and nonsense.
+/// Exercises the rejection of connections that use neither HTTP/2 nor HTTP/1.
 fn other_protocols(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
     while !over.load(Ordering::Relaxed) {
         for hello in [&b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"[..], b"nonsense\r\n\r\n", &[0; 5000]] {

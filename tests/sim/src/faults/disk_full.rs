@@ -1,4 +1,4 @@
-//! No room is left on the disk.
+//! Runs a member on a disk that fills up.
 
 use std::time::Duration;
 
@@ -7,11 +7,13 @@ use engine::disk::Disk;
 use crate::outcome::{Outcome, Row};
 use crate::world::World;
 
-/// A call that can end on a full disk has ended by then.
+/// The simulated time after which every call that can complete on a full disk has completed.
 const FULL_TIME: Duration = Duration::from_secs(60);
 
-/// Row 5: the disk is full from some moment on. The member goes on as well as it can; when there is room again, with or
-/// without a crash in between, it serves, and nothing acknowledged is missing.
+/// Runs `cases` seeds, each on a disk with less than 400 KiB of free space.
+///
+/// The process must keep running while the disk is full. Once space is available again, with or without a
+/// crash in between, it must serve requests and have every acknowledged write.
 pub fn full_disk(cases: u64) -> Vec<Row> {
     let mut row = Row::new("disk full");
     for seed in 0..cases {
@@ -20,7 +22,13 @@ pub fn full_disk(cases: u64) -> Vec<Row> {
             world.judge.full_disk = true;
             world.open()?;
             let room = world.pcg.below(400 << 10);
-            let used: u64 = world.disk_mut().list().expect("a list").iter().map(|(_, len)| len).sum();
+            let used: u64 = world
+                .disk_mut()
+                .list()
+                .expect("the simulated disk can list its files")
+                .iter()
+                .map(|(_, len)| len)
+                .sum();
             world.disk_mut().set_capacity(Some(used + room));
             world.let_clients(200);
             world.run_until_quiet_or(FULL_TIME)?;

@@ -1,4 +1,4 @@
-//! Watch streams to both servers: what is said goes to both, what is heard is compared message by message.
+//! Opens a watch stream to each server, sends the same requests on both, and compares the responses.
 
 use std::io;
 use std::time::Duration;
@@ -12,45 +12,46 @@ use super::call::{Call, Outcome, Reply};
 use super::pair::Pair;
 use super::terse::terse;
 
-/// etcd looks after watchers that are behind ten times a second.
-const HEAR_MAX: Duration = Duration::from_secs(3);
-/// Silence is believed after this.
+/// Timeout for an expected response. It only detects hangs.
+const HEAR_MAX: Duration = Duration::from_secs(30);
+/// Time to wait for a response that must not arrive. etcd serves unsynced watchers every 100 ms. A slow
+/// machine can make this check miss a wrong response, but cannot make it fail.
 const SILENCE: Duration = Duration::from_millis(400);
 
-/// The two streams.
+/// One watch stream to the reference and one to the subject.
 pub struct Watching<'a> {
     pair: &'a mut Pair,
     streams: Vec<Watch>,
 }
 
 impl<'a> Watching<'a> {
-    /// Opens them.
+    /// Opens both streams. A failure is recorded as a finding.
     pub fn open(pair: &'a mut Pair) -> Watching<'a> {
         let opened: io::Result<Vec<Watch>> = pair.addresses().into_iter().map(Watch::open).collect();
         let streams = opened.unwrap_or_else(|error| {
-            pair.expect(false, &format!("no stream: {error}"));
+            pair.expect(false, &format!("a watch stream can be opened to each server ({error})"));
             Vec::new()
         });
         Watching { pair, streams }
     }
 
-    /// The servers, for calls of other kinds.
+    /// Returns the pair, for making other calls while the streams are open.
     pub fn pair(&mut self) -> &mut Pair {
         self.pair
     }
 
-    /// Sends a request to both.
+    /// Sends a request on both streams.
     pub fn say(&mut self, request: RequestUnion) {
         let request = pb::WatchRequest { request_union: Some(request) };
         self.each(|stream| stream.say(&request));
     }
 
-    /// Sends any bytes as a message to both.
+    /// Sends arbitrary bytes as one message on both streams.
     pub fn say_bytes(&mut self, bytes: &[u8]) {
         self.each(|stream| stream.say_bytes(bytes));
     }
 
-    /// Says to both that no request follows.
+    /// Closes the sending side of both streams.
     pub fn half_close(&mut self) {
         self.each(Watch::half_close);
     }
@@ -58,29 +59,31 @@ impl<'a> Watching<'a> {
     fn each(&mut self, work: impl Fn(&mut Watch) -> io::Result<()>) {
         for stream in &mut self.streams {
             if let Err(error) = work(stream) {
-                self.pair.expect(false, &format!("the stream broke: {error}"));
+                self.pair.expect(false, &format!("both watch streams accept requests ({error})"));
             }
         }
     }
 
-    /// Asks for a watcher, and hears one response.
+    /// Sends a create request, compares the next responses, and returns the reference's.
     pub fn create(&mut self, create: pb::WatchCreateRequest) -> pb::WatchResponse {
         self.say(RequestUnion::CreateRequest(create));
         self.hear(1).pop().unwrap_or_default()
     }
 
-    /// Cancels a watcher.
+    /// Sends a cancel request without waiting for a response.
     pub fn cancel(&mut self, watch_id: i64) {
         self.say(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
     }
 
-    /// Asks for progress.
+    /// Sends a progress request without waiting for a response.
     pub fn progress(&mut self) {
         self.say(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
-    /// Hears `count` responses of both, and compares them by watcher: between watchers there is no order. Gives the
-    /// reference's.
+    /// Receives `count` responses from each server, compares them, and returns the reference's.
+    ///
+    /// The responses are sorted by watch ID first, because their order is defined only within one watcher.
+    /// `count` must be at least 1.
     pub fn hear(&mut self, count: usize) -> Vec<pb::WatchResponse> {
         let call = Call::Watch(pb::WatchRequest::default());
         let mut heard = Vec::new();
@@ -89,7 +92,7 @@ impl<'a> Watching<'a> {
             while outcomes.len() < count {
                 let outcome = match stream.hear_bytes(HEAR_MAX) {
                     Ok(Some(bytes)) => self.pair.outcome(side, &call, &bytes),
-                    Ok(None) => Outcome::Broken("nothing is heard".into()),
+                    Ok(None) => Outcome::Broken("no response: the stream ended or timed out".into()),
                     Err(error) => Outcome::Broken(error.to_string()),
                 };
                 let broken = matches!(outcome, Outcome::Broken(_));
@@ -105,13 +108,13 @@ impl<'a> Watching<'a> {
             self.pair.compare_stream(&format!("{count} responses"), expected, found);
             self.pair.expect(
                 expected.len() == count && response(&expected[count - 1]).is_some(),
-                "responses are missing",
+                "all expected watch responses arrive",
             );
         }
         heard.first().into_iter().flatten().filter_map(|outcome| response(outcome).cloned()).collect()
     }
 
-    /// Nothing is heard of either.
+    /// Checks that neither server sends a response within [`SILENCE`].
     pub fn silence(&mut self) {
         for (side, stream) in self.streams.iter_mut().enumerate() {
             if let Ok(Some(bytes)) = stream.hear_bytes(SILENCE) {
@@ -125,7 +128,7 @@ impl<'a> Watching<'a> {
         }
     }
 
-    /// Both streams end, and alike.
+    /// Waits for both streams to end, and compares their statuses and frame sequences.
     pub fn ends(self) {
         let ends = self.streams.into_iter().map(|stream| match stream.end() {
             Ok(answer) if answer.end == End::Stream => {
@@ -135,7 +138,7 @@ impl<'a> Watching<'a> {
             Err(error) => error.to_string(),
         });
         if let [expected, found] = &ends.collect::<Vec<_>>()[..] {
-            self.pair.compare_stream("the end", expected, found);
+            self.pair.compare_stream("end of the watch stream", expected, found);
         }
     }
 }

@@ -1,5 +1,8 @@
-//! Requests of API servers, in the shapes of `etcd/client/v3/kubernetes`: objects are created if they are not there, and
-//! updated and deleted if they are as they were last seen. Each client has objects of its own and so knows every answer.
+//! The requests of the soak check, modeled on those that API servers send through
+//! `etcd/client/v3/kubernetes`.
+//!
+//! An object is created only if it is absent, and is updated or deleted only if its mod revision is
+//! unchanged. Each client owns its objects, so it can predict every response.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,27 +12,29 @@ use crate::differential::build::{compact, compare, del, get, op, put, range, txn
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::random::Random;
-use crate::process::{Failure, ensure, listing};
+use crate::process::{Failure, ensure, range_reader};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;
 
 use super::Shared;
 
-/// What there is of a kind, and how long values are.
+/// A kind of Kubernetes object.
 #[derive(Debug)]
 struct Kind {
     prefix: &'static str,
+    /// The number of objects that each client maintains.
     each: usize,
+    /// The minimum and maximum size of a value, in bytes.
     len: [i64; 2],
 }
 
-/// Objects for each client. Those of nodes stay, pods and configmaps come and go under new names.
+/// Node leases keep their names. Pods and config maps are deleted and created again under new names.
 const NODE_LEASES: Kind = Kind { prefix: "/registry/leases/kube-node-lease/", each: 32, len: [310, 320] };
 const PODS: Kind = Kind { prefix: "/registry/pods/", each: 100, len: [1400, 8000] };
 const CONFIG_MAPS: Kind = Kind { prefix: "/registry/configmaps/", each: 30, len: [300, 2300] };
 const EVENTS: Kind = Kind { prefix: "/registry/events/", each: 0, len: [350, 1000] };
 
-/// What a client asks next, each as often as its number says.
+/// The actions of a client, with their relative frequencies.
 const STEPS: [(Step, u64); 10] = [
     (Step::Get, 300),
     (Step::Absent, 40),
@@ -45,32 +50,32 @@ const STEPS: [(Step, u64); 10] = [
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A pod as it is.
+    /// Reads one pod.
     Get,
-    /// The revision of a resource, by a key that nobody has.
+    /// Reads a key that does not exist, which is how an API server learns the current revision.
     Absent,
-    /// A node's lease.
+    /// Updates a node lease object.
     Renew,
-    /// A new value.
+    /// Updates an object of the given kind.
     Change(&'static Kind),
-    /// One is made if there are too few, else one is deleted.
+    /// Creates an object if the client has too few of the kind, and otherwise deletes one.
     Replace(&'static Kind),
-    /// An event with a lease.
+    /// Creates an event that is attached to a lease.
     Tell,
-    /// An update of what has changed since, which must be told so.
+    /// Attempts an update with a stale revision, which must fail and return the current object.
     Outdated,
-    /// 500 pods from somewhere on.
+    /// Reads a page of up to 500 pods, starting at a random namespace.
     Page,
 }
 
-/// An object, and the revision that it is to be at.
+/// The key of an object and its expected mod revision.
 #[derive(Debug)]
 struct Object {
     key: String,
     revision: i64,
 }
 
-/// A client of the mix.
+/// Spawns client `number`, which creates its objects and then performs random actions on the shared schedule.
 pub fn worker(address: SocketAddr, number: u64, shared: &Arc<Shared>) -> super::Client {
     shared.spawn(move |shared| {
         let mut worker = Worker {
@@ -96,7 +101,7 @@ pub fn worker(address: SocketAddr, number: u64, shared: &Arc<Shared>) -> super::
 struct Worker<'a> {
     client: Client,
     number: u64,
-    /// Names given so far.
+    /// The number of object names generated so far.
     named: u64,
     random: Random,
     objects: [(&'static str, Vec<Object>); 3],
@@ -119,7 +124,7 @@ impl Worker<'_> {
             Step::Get => self.read(),
             Step::Absent => {
                 let request = pb::RangeRequest { limit: 1, ..get("/registry/pods") };
-                let answer = self.shared.timed("get of nothing", || self.client.range(&request))?;
+                let answer = self.shared.timed("get of a missing key", || self.client.range(&request))?;
                 ensure(answer.kvs.is_empty(), || format!("{answer:?}"))
             }
             Step::Renew => self.change(&NODE_LEASES),
@@ -134,10 +139,10 @@ impl Worker<'_> {
 
     fn objects(&mut self, kind: &Kind) -> &mut Vec<Object> {
         let found = self.objects.iter_mut().find(|(prefix, _)| *prefix == kind.prefix);
-        &mut found.expect("all kinds but events are kept").1
+        &mut found.expect("every kind except events is tracked").1
     }
 
-    /// The place of one of them.
+    /// Returns the index of a random object of `kind`.
     fn any(&mut self, kind: &Kind) -> usize {
         let count = self.objects(kind).len() as u64;
         self.random.below(count) as usize
@@ -161,7 +166,10 @@ impl Worker<'_> {
         let request = pb::RangeRequest { limit: 1, ..get(key.as_str()) };
         let answer = self.shared.timed("get", || self.client.range(&request))?;
         ensure(answer.kvs.first().is_some_and(|pair| pair.mod_revision == *revision), || {
-            format!("{key} should be at {revision}: {:?}", answer.kvs.first().map(|pair| pair.mod_revision))
+            format!(
+                "{key} should be at {revision}, found {:?}",
+                answer.kvs.first().map(|pair| pair.mod_revision)
+            )
         })
     }
 
@@ -200,12 +208,14 @@ impl Worker<'_> {
         let Object { key, revision } = &self.objects[1].1[at];
         let request =
             txn([is_at(key, revision - 1)], [op(put(key.as_str(), "lost"))], [op(get(key.as_str()))]);
-        let answer = self.shared.timed("refused update", || self.client.txn(&request))?;
+        let answer = self.shared.timed("stale update", || self.client.txn(&request))?;
         let told = match answer.responses.first().and_then(|response| response.response.as_ref()) {
             Some(Response::ResponseRange(range)) => range.kvs.first().map(|pair| pair.mod_revision),
             _ => None,
         };
-        ensure(!answer.succeeded && told == Some(*revision), || format!("{key} at {revision}: told {told:?}"))
+        ensure(!answer.succeeded && told == Some(*revision), || {
+            format!("stale update of {key} at {revision} returned {told:?}")
+        })
     }
 
     fn page(&mut self) -> Result<(), Failure> {
@@ -213,11 +223,16 @@ impl Worker<'_> {
         let request = pb::RangeRequest { limit: 500, ..range(from, end_of(PODS.prefix)) };
         let answer = self.shared.timed("page of 500", || self.client.range(&request))?;
         ensure(answer.count >= answer.kvs.len() as i64 && answer.more == (answer.count > 500), || {
-            format!("{} pods of {}, more: {}", answer.kvs.len(), answer.count, answer.more)
+            format!(
+                "inconsistent page: {} pods, count {}, more: {}",
+                answer.kvs.len(),
+                answer.count,
+                answer.more
+            )
         })
     }
 
-    /// The revision of a write whose guard must hold.
+    /// Sends a transaction whose compare must succeed, and returns its revision.
     fn written(&mut self, what: &'static str, request: &pb::TxnRequest) -> Result<i64, Failure> {
         let answer = self.shared.timed(what, || self.client.txn(request))?;
         ensure(answer.succeeded, || format!("{what}: {request:?} got {answer:?}"))?;
@@ -225,7 +240,7 @@ impl Worker<'_> {
     }
 }
 
-/// The lease of the newest events: one for a minute, or for a thousand of them.
+/// The lease that new events share. It is replaced after at most a minute or a thousand events.
 #[derive(Debug, Default)]
 pub struct EventLease(Mutex<Option<Shares>>);
 
@@ -239,7 +254,7 @@ struct Shares {
 const SHARES_MAX: u32 = 1000;
 
 impl EventLease {
-    /// For one more event.
+    /// Returns the lease ID for one more event, granting a new lease if necessary.
     fn take(&self, client: &mut Client, shared: &Shared) -> Result<i64, Failure> {
         let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let usable = current.as_mut().filter(|lease| lease.left > 0 && Instant::now() < lease.until);
@@ -248,7 +263,7 @@ impl EventLease {
             return Ok(lease.id);
         }
         let granted = grant(client, shared, shared.event_ttl)?;
-        // Long before the lease itself ends, in short runs too.
+        // Stop using the lease long before it expires, even with the short TTL of a short run.
         let until = Instant::now() + Duration::from_secs(shared.event_ttl.min(120) as u64) / 2;
         *current = Some(Shares { id: granted, until, left: SHARES_MAX - 1 });
         Ok(granted)
@@ -265,12 +280,13 @@ fn is_at(key: &str, revision: i64) -> pb::Compare {
     compare(key, CompareTarget::Mod, CompareResult::Equal, TargetUnion::ModRevision(revision))
 }
 
-/// The first key behind those that start with `prefix`, which ends in a slash.
+/// Returns the exclusive end of the range of keys under `prefix`, which must end with a slash.
 pub fn end_of(prefix: &str) -> String {
     format!("{}0", prefix.trim_end_matches('/'))
 }
 
-/// What an API server does by the clock: health every 2 s, its own lease every 10 s, the size of the store every 30 s.
+/// Spawns a client for the periodic requests of an API server: a health check every 2 s, its own lease every
+/// 10 s, and the store size every 30 s.
 pub fn housekeeper(address: SocketAddr, shared: &Arc<Shared>) -> super::Client {
     shared.spawn(move |shared| {
         let mut client = Client::open(address)?;
@@ -293,7 +309,8 @@ pub fn housekeeper(address: SocketAddr, shared: &Arc<Shared>) -> super::Client {
     })
 }
 
-/// An API server that starts: every half a minute all pods in one answer, and the keys of all events.
+/// Spawns a client that behaves like a starting API server every 30 s: it lists all pods in one response, and
+/// the keys of all events.
 pub fn lister(address: SocketAddr, shared: &Arc<Shared>) -> super::Client {
     shared.spawn(move |shared| {
         let mut client = Client::open(address)?;
@@ -305,7 +322,7 @@ pub fn lister(address: SocketAddr, shared: &Arc<Shared>) -> super::Client {
             let events = pb::RangeRequest { keys_only: true, ..range(EVENTS.prefix, end_of(EVENTS.prefix)) };
             for request in [pods, events] {
                 let sent = Instant::now();
-                listing::read(&mut client, &request, || (), |_| Ok(()))?;
+                range_reader::read(&mut client, &request, || (), |_| Ok(()))?;
                 shared.journal.note_list(sent.elapsed());
             }
         }
@@ -313,8 +330,10 @@ pub fn lister(address: SocketAddr, shared: &Arc<Shared>) -> super::Client {
     })
 }
 
-/// Once a minute, and not every fifth: the key `compact_rev_key` decides which API server compacts, to the revision that was
-/// the newest when it last did.
+/// Spawns a client that compacts like kube-apiserver, but every minute instead of every five.
+///
+/// A transaction on `compact_rev_key` decides which API server compacts. The winner compacts at the revision
+/// that was current in the previous round.
 pub fn compactor(address: SocketAddr, shared: &Arc<Shared>) -> super::Client {
     shared.spawn(move |shared| {
         let mut client = Client::open(address)?;
@@ -326,8 +345,8 @@ pub fn compactor(address: SocketAddr, shared: &Arc<Shared>) -> super::Client {
             let union = TargetUnion::Version(version);
             let unchanged = compare(VOTE, CompareTarget::Version, CompareResult::Equal, union);
             let request = txn([unchanged], [op(put(VOTE, last.to_string()))], [op(get(VOTE))]);
-            let vote = shared.timed("vote for compaction", || client.txn(&request))?;
-            ensure(vote.succeeded, || format!("another one compacts: {vote:?}"))?;
+            let vote = shared.timed("claim compaction", || client.txn(&request))?;
+            ensure(vote.succeeded, || format!("another client changed the compaction key: {vote:?}"))?;
             version += 1;
             if last > 0 {
                 shared
@@ -339,6 +358,6 @@ pub fn compactor(address: SocketAddr, shared: &Arc<Shared>) -> super::Client {
     })
 }
 
-/// The key that API servers agree by.
+/// The key through which API servers coordinate compaction.
 pub const VOTE: &str = "compact_rev_key";
 const COMPACT: &str = "/etcdserverpb.KV/Compact";

@@ -1,9 +1,12 @@
-//! The judge is judged: on small histories its verdict must be that of a search through all orders.
+//! Tests the checker against an exhaustive linearizability search on small histories.
 //!
-//! The judge never searches, because every answer carries a revision; `search` does nothing else (Wing and Gong's
-//! algorithm, as in porcupine) and knows nothing of revisions but that a store counts them. Histories are made by clients
-//! of a correct store that are told the truth, and most have one mistake in them then. Whether that makes them wrong is
-//! left to the two: both must say the same.
+//! The checker never searches, because it takes the order of calls from their revisions. The `search`
+//! function here tries every order instead (Wing and Gong's algorithm, as in Porcupine), and treats the
+//! revision as an ordinary counter in the store.
+//!
+//! Histories are generated from a correct store, and two thirds of them then get one random mutation. A
+//! mutation does not always make a history invalid, so the test only requires that both algorithms give the
+//! same verdict.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +22,11 @@ const HISTORIES: u64 = 20_000;
 const CALLS_MAX: u64 = 8;
 const CLIENTS: u64 = 4;
 
-/// A store of two keys, one call after the other.
+/// A sequential store with two keys. It is independent of the simulator's model.
 #[derive(Clone, Debug, Default)]
 struct Store {
     kvs: BTreeMap<Bytes, Kv>,
-    /// From revision 2 on.
+    /// The changes of each revision, starting with revision 2.
     changes: Vec<Vec<Change>>,
 }
 
@@ -33,7 +36,7 @@ impl Store {
     }
 
     fn execute(&mut self, request: &Request) -> Reply {
-        let Request::Op(op) = request else { unreachable!("{request:?} is not made here") };
+        let Request::Op(op) = request else { unreachable!("this test never generates {request:?}") };
         let Op::Txn(txn) = op else { return self.op(op) };
         let succeeded = txn.compare.iter().all(|compare| {
             let created = self.kvs.get(&compare.keys.key).map_or(0, |kv| kv.created);
@@ -70,7 +73,7 @@ impl Store {
                     self.kvs.values().filter(|kv| range.keys.contains(&kv.key)).cloned().collect();
                 Reply::Range { revision: self.revision(), count: kvs.len() as i64, kvs, more: false }
             }
-            Op::Txn(_) => unreachable!("no transaction within another"),
+            Op::Txn(_) => unreachable!("this test never nests transactions"),
         }
     }
 
@@ -80,12 +83,13 @@ impl Store {
     }
 }
 
-/// What happens, in order.
+/// One event of a history. Calls are identified by their index in `History::requests`.
 #[derive(Clone, Debug)]
 enum Event {
     Begin(usize),
     End(usize, Reply),
-    /// The one member dies: whoever waits hears nothing any more, and has its effect by now or never.
+    /// The member crashes. If it is the only member, its open calls receive no reply and have either taken
+    /// effect by now or never will.
     Crash,
 }
 
@@ -94,7 +98,7 @@ struct History {
     requests: Vec<Request>,
     events: Vec<Event>,
     dump: Dump,
-    /// A member that dies takes no call with it.
+    /// Whether the history is from a cluster, where a call may still take effect after a crash.
     of_group: bool,
 }
 
@@ -116,11 +120,11 @@ fn any_request(pcg: &mut Pcg, nth: usize) -> Request {
     })
 }
 
-/// What a correct store and its clients may do.
+/// Generates a valid history by running concurrent clients against a correct store.
 fn right(pcg: &mut Pcg) -> History {
     let mut history = History { of_group: pcg.one_in(2), ..History::default() };
     let mut store = Store::default();
-    // Begun, with the answer once it has its effect.
+    // The calls in flight. A call has a reply once it has been executed.
     let mut open: Vec<(usize, Option<Reply>)> = Vec::new();
     let calls = 1 + pcg.below(CALLS_MAX);
     while (history.requests.len() as u64) < calls || (!open.is_empty() && !pcg.one_in(8)) {
@@ -135,7 +139,7 @@ fn right(pcg: &mut Pcg) -> History {
         if pcg.one_in(16) {
             history.events.push(Event::Crash);
             match history.of_group {
-                // Others may have it, and bring it about later.
+                // Only one call is interrupted. Other members may still complete the rest.
                 true => drop(open.pop()),
                 false => open.clear(),
             }
@@ -151,7 +155,7 @@ fn right(pcg: &mut Pcg) -> History {
     history
 }
 
-/// One mistake, if there is room for it.
+/// Applies one random mutation to `history`, if it has anything to mutate.
 fn spoil(pcg: &mut Pcg, history: &mut History) {
     let ends: Vec<usize> =
         (0..history.events.len()).filter(|at| matches!(history.events[*at], Event::End(..))).collect();
@@ -161,13 +165,13 @@ fn spoil(pcg: &mut Pcg, history: &mut History) {
     let some = |pcg: &mut Pcg, ends: &[usize]| ends[pcg.below(ends.len() as u64) as usize];
     let at = some(pcg, &ends);
     match pcg.below(7) {
-        // The answer of another call.
+        // Replace a reply with the reply to another call.
         0 => {
             let Event::End(_, other) = history.events[some(pcg, &ends)].clone() else { unreachable!() };
             let Event::End(_, reply) = &mut history.events[at] else { unreachable!() };
             *reply = other;
         }
-        // Another revision, and what it would have seen there.
+        // Replace a reply with the one that the call would have received at another revision.
         1 | 2 => {
             let Event::End(call, reply) = &mut history.events[at] else { unreachable!() };
             let upto = pcg.below(history.dump.revision as u64) as i64 + 1;
@@ -181,7 +185,8 @@ fn spoil(pcg: &mut Pcg, history: &mut History) {
             }
             *reply = store.execute(&history.requests[*call]);
         }
-        // It ran at another time. What a crash ended has no other.
+        // Move a call to another time. This is skipped if a single member crashes, because a crash ends all
+        // open calls.
         3 | 4 if history.of_group || !history.events.iter().any(|event| matches!(event, Event::Crash)) => {
             let to = pcg.below(history.events.len() as u64) as usize;
             let event = history.events.remove(at);
@@ -189,32 +194,32 @@ fn spoil(pcg: &mut Pcg, history: &mut History) {
             let Event::End(call, _) = history.events[to] else { unreachable!() };
             let begin =
                 history.events.iter().position(|event| matches!(event, Event::Begin(nth) if *nth == call));
-            let begin = history.events.remove(begin.expect("it began"));
+            let begin = history.events.remove(begin.expect("the call has a Begin event"));
             let end =
                 history.events.iter().position(|event| matches!(event, Event::End(nth, _) if *nth == call));
-            let end = end.expect("it ended");
+            let end = end.expect("the call has an End event");
             history.events.insert(pcg.below(end as u64 + 1) as usize, begin);
         }
-        // The newest revision is lost.
+        // Drop the newest revision from the store.
         3..=5 => {
             if history.dump.changes.remove(&history.dump.revision).is_some() {
                 history.dump.revision -= 1;
             }
         }
-        // Two revisions change places, but for their numbers.
+        // Swap the changes of the last two revisions.
         _ => {
             let last = history.dump.revision;
             if last > 2 {
-                let first = history.dump.changes.remove(&(last - 1)).expect("it is stored");
-                let second = history.dump.changes.insert(last, first).expect("it is stored");
+                let first = history.dump.changes.remove(&(last - 1)).expect("the revision is in the dump");
+                let second = history.dump.changes.insert(last, first).expect("the revision is in the dump");
                 history.dump.changes.insert(last - 1, second);
             }
         }
     }
 }
 
-/// The judge's verdict.
-fn judge(history: &History) -> Result<(), String> {
+/// Returns the checker's verdict on `history`.
+fn run_checker(history: &History) -> Result<(), String> {
     let mut judge = Judge::default();
     judge.of_group = history.of_group;
     let mut calls = vec![0; history.requests.len()];
@@ -229,7 +234,7 @@ fn judge(history: &History) -> Result<(), String> {
     judge.settle(&history.dump)
 }
 
-/// A call as the search sees it.
+/// A call whose start and end are positions in the list of events.
 struct Call<'a> {
     request: &'a Request,
     begun: usize,
@@ -237,6 +242,7 @@ struct Call<'a> {
     reply: Option<&'a Reply>,
 }
 
+/// Returns whether some sequential order of the calls explains all replies and the dump.
 fn search(history: &History) -> bool {
     let mut calls: Vec<Call> = Vec::new();
     let nth = |call: usize| {
@@ -257,7 +263,8 @@ fn search(history: &History) -> bool {
     go_on(&calls, 0, &Store::default(), &history.dump)
 }
 
-/// Whether the calls that are not in `done` can follow it. A call with an answer must, one without may.
+/// Returns whether the calls in the bit set `done`, which produced `store`, can be extended to a valid order.
+/// Every call with a reply must be included. Calls without a reply are optional.
 fn go_on(calls: &[Call], done: u32, store: &Store, dump: &Dump) -> bool {
     let is_done = |nth: usize| done & 1 << nth != 0;
     let all_there = calls.iter().enumerate().all(|(nth, call)| is_done(nth) || call.reply.is_none());
@@ -266,7 +273,8 @@ fn go_on(calls: &[Call], done: u32, store: &Store, dump: &Dump) -> bool {
     }
     (0..calls.len()).filter(|nth| !is_done(*nth)).any(|nth| {
         let call = &calls[nth];
-        // Not before one that had ended when it began, nor behind one that began when it had ended.
+        // The call cannot precede one that ended before it started, or follow one that started after it
+        // ended.
         let in_time = calls.iter().enumerate().all(|(other, earlier)| match is_done(other) {
             true => earlier.begun < call.ended,
             false => other == nth || earlier.reply.is_none() || call.begun < earlier.ended,
@@ -283,19 +291,23 @@ fn go_on(calls: &[Call], done: u32, store: &Store, dump: &Dump) -> bool {
 }
 
 #[test]
-fn the_judge_says_what_a_search_says() {
+fn checker_agrees_with_exhaustive_search() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..HISTORIES {
         let mut pcg = Pcg::new(seed);
         let mut history = right(&mut pcg);
         if pcg.one_in(3) {
-            assert!(search(&history), "seed {seed}: a history of a correct store: {history:?}");
+            assert!(search(&history), "seed {seed}: the search rejected a valid history: {history:?}");
         } else {
             spoil(&mut pcg, &mut history);
         }
-        let (found, judged) = (search(&history), judge(&history));
-        assert_eq!(found, judged.is_ok(), "seed {seed}: the judge says {judged:?} of {history:?}");
+        let (found, judged) = (search(&history), run_checker(&history));
+        assert_eq!(
+            found,
+            judged.is_ok(),
+            "seed {seed}: the search disagrees with the checker's {judged:?} on {history:?}"
+        );
         if found { good += 1 } else { bad += 1 }
     }
-    assert!(good > HISTORIES / 4 && bad > HISTORIES / 4, "{good} right, {bad} wrong");
+    assert!(good > HISTORIES / 4 && bad > HISTORIES / 4, "unbalanced sample: {good} valid, {bad} invalid");
 }

@@ -1,5 +1,7 @@
-//! The same question put to porcupine, which searches through orders and knows nothing of revisions
-//! (`tests/borrowed/porcupine`): two judges that share no idea must agree.
+//! Checks linearizability with Porcupine, through the Go program in `tests/borrowed/porcupine`.
+//!
+//! Porcupine treats each key as a register and searches for a valid order of the calls. It knows nothing
+//! about revisions, so it is independent of the `checker` module. Both must accept every round.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Write};
@@ -15,7 +17,8 @@ use crate::harness::scratch::workspace;
 use super::checker::History;
 use super::load::{Ask, Call};
 
-/// What porcupine reads.
+/// One operation on one key, as a line of JSON input for the Go program. The field names must match that
+/// program's.
 #[derive(Clone, Debug, Default, Serialize)]
 struct Line {
     key: String,
@@ -29,19 +32,24 @@ struct Line {
     refused: bool,
 }
 
-/// What stood at the beginning ended then; what earlier rounds have left open may come at any time after that.
+/// The time at which the writes of the initial state end. Writes left pending by earlier rounds may take
+/// effect at any later time.
 const BEGINNING: u64 = 1;
-/// Nobody was told of the end. Numbers are signed on the other side.
+/// The end time of a call that got no response. The Go program uses signed 64-bit times.
 const NEVER: u64 = i64::MAX as u64;
 
-/// The program.
+/// The compiled Porcupine program.
 #[derive(Debug)]
 pub struct Search {
     program: PathBuf,
 }
 
 impl Search {
-    /// Builds it, if Go is installed.
+    /// Builds the program, or returns `None` if Go is not installed.
+    ///
+    /// # Errors
+    ///
+    /// Fails with the compiler's output if the build fails.
     pub fn build() -> io::Result<Option<Search>> {
         let program = workspace().join("target/clients/porcupine");
         let mut command = Command::new("go");
@@ -56,8 +64,12 @@ impl Search {
         }
     }
 
-    /// Whether `calls` can have happened, from the pairs in `state` on; false also if the search takes too long. Errors: what
-    /// porcupine says.
+    /// Checks that `calls` are linearizable, starting from `state`. Returns true if they are, and false if
+    /// the search timed out.
+    ///
+    /// # Errors
+    ///
+    /// Fails with Porcupine's output if the calls are not linearizable, or if the program cannot be run.
     pub fn judge(
         &self,
         state: &BTreeMap<Bytes, KeyValue>,
@@ -70,7 +82,7 @@ impl Search {
             serde_json::to_writer(&mut text, &line)?;
             text.push(b'\n');
         }
-        // It reads everything before it says anything.
+        // The program reads all input before it writes any output, so this write cannot deadlock.
         child.stdin.take().expect("stdin is piped").write_all(&text)?;
         let output = child.wait_with_output()?;
         let said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
@@ -82,10 +94,14 @@ fn text(bytes: &Bytes) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
+/// Translates the initial state and the calls into operations on single keys.
+///
+/// Serializable reads are left out, and so are indeterminate writes that `history` does not contain.
 fn lines(state: &BTreeMap<Bytes, KeyValue>, history: &History, calls: &[Call]) -> Vec<Line> {
     let stored = || history.values().flatten().filter_map(|event| event.kv.as_ref());
     let keys: BTreeSet<&Bytes> = state.keys().chain(stored().map(|kv| &kv.key)).collect();
-    // Values by the revision that a swap goes by; deletions have none, and a key that is not there is of revision 0.
+    // Porcupine compares values, so map each mod revision to the value that it wrote. Deletes have no value,
+    // and a missing key has mod revision 0.
     let puts = state.values().chain(stored()).filter(|kv| kv.version > 0);
     let by_revision: HashMap<(&Bytes, i64), &Bytes> =
         puts.map(|kv| ((&kv.key, kv.mod_revision), &kv.value)).collect();
@@ -103,6 +119,7 @@ fn lines(state: &BTreeMap<Bytes, KeyValue>, history: &History, calls: &[Call]) -
     for kv in state.values() {
         lines.push(Line { ended: BEGINNING, ..write(&kv.key, Some(&kv.value)) });
     }
+    // A revision that no call of this round wrote comes from an indeterminate write of an earlier round.
     for events in history.values() {
         let kvs = || events.iter().filter_map(|event| event.kv.as_ref());
         if !kvs().any(|kv| known.contains(&kv.value)) {

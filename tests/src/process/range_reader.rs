@@ -1,6 +1,7 @@
-//! A long answer to a Range, read as it comes: never more than a piece of it is in memory.
+//! Decodes a large `Range` response incrementally, without holding all of it in memory.
 //!
-//! A client that gathers tens of megabytes first times its own page faults, and makes the threads beside it wait for them.
+//! A client that first buffers tens of megabytes measures its own page faults, and makes the other threads of
+//! its process wait for them. The `lists` and `soak` checks use this reader to avoid that.
 
 use prost::Message;
 
@@ -11,8 +12,14 @@ use crate::harness::wire::Request;
 
 use super::{Failure, ensure};
 
-/// Gives each pair of a range without a limit to `take`, with a `pause` before each piece. Returns the revision, if there
-/// were as many pairs as the answer counts.
+/// Sends `request`, which must have no limit, and passes each key-value pair to `take`. Returns the revision
+/// in the response header.
+///
+/// `pause` is called before each chunk of the body is decoded, so that the caller can throttle the reader.
+///
+/// # Errors
+///
+/// Fails if the call or `take` fails, or if the number of pairs differs from the response's `count`.
 pub fn read(
     client: &mut Client,
     request: &pb::RangeRequest,
@@ -26,6 +33,7 @@ pub fn read(
         pause();
         unread.extend_from_slice(&bytes);
         let mut rest = &unread[..];
+        // Skip the five-byte gRPC message prefix.
         if !begun && rest.len() >= 5 {
             (begun, rest) = (true, &rest[5..]);
         }
@@ -42,17 +50,17 @@ pub fn read(
         }
         unread.drain(..unread.len() - rest.len());
     }
-    ensure(unread.is_empty(), || format!("{} bytes behind the last field", unread.len()))?;
+    ensure(unread.is_empty(), || format!("{} trailing bytes after the last field", unread.len()))?;
     let answer = client.conn().finish(stream)?;
     let status = answer.status();
     ensure(status.as_ref().is_some_and(|status| status.code == 0), || {
-        format!("{status:?}, {:?}", answer.end)
+        format!("the range failed: {status:?}, {:?}", answer.end)
     })?;
-    ensure(count == taken, || format!("{taken} of {count} objects"))?;
+    ensure(count == taken, || format!("received {taken} of {count} objects"))?;
     Ok(revision)
 }
 
-/// A field of a `RangeResponse`.
+/// A top-level protobuf field of a `RangeResponse`.
 enum Field<'a> {
     Header(&'a [u8]),
     Pair(&'a [u8]),
@@ -60,7 +68,8 @@ enum Field<'a> {
 }
 
 impl Field<'_> {
-    /// The field in front with its length, if all of it is there.
+    /// Decodes the first field of `bytes` and returns it with its encoded length, or `None` if it is
+    /// incomplete.
     fn take(bytes: &[u8]) -> Result<Option<(Field<'_>, usize)>, Failure> {
         let Some((tag, at)) = varint(bytes) else { return Ok(None) };
         let Some((number, len)) = varint(&bytes[at..]) else { return Ok(None) };
@@ -71,12 +80,12 @@ impl Field<'_> {
             (0x0a, Some(content)) => Some((Field::Header(content), at + content.len())),
             (0x12, Some(content)) => Some((Field::Pair(content), at + content.len())),
             (0x20, _) => Some((Field::Count(number as i64), at)),
-            (tag, _) => return Err(Failure::Wrong(format!("tag {tag} in a list"))),
+            (tag, _) => return Err(Failure::Wrong(format!("unexpected tag {tag} in a range response"))),
         })
     }
 }
 
-/// The number in front with its length, if all of it is there.
+/// Decodes the varint at the start of `bytes` and returns it with its length, or `None` if it is incomplete.
 fn varint(bytes: &[u8]) -> Option<(u64, usize)> {
     let mut number = 0;
     for (at, byte) in bytes.iter().take(10).enumerate() {
@@ -93,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_taken_when_all_of_them_is_there() {
+    fn field_is_decoded_only_when_complete() {
         let answer = pb::RangeResponse {
             header: Some(pb::ResponseHeader { revision: 7, ..Default::default() }),
             kvs: vec![KeyValue { key: "k".into(), mod_revision: 5, ..Default::default() }],

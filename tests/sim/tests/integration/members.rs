@@ -1,5 +1,6 @@
-//! Members that come and go, one case each: who is told what, and who knows of it. Random ones are in the clusters of
-//! `gate.rs`.
+//! Scripted membership changes. The tests check the responses and what each member knows afterwards.
+//!
+//! The cluster runs in `random_runs.rs` make membership changes at random.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use sim::network::Weather;
 use sim::world::World;
 use sim::world::members::member_of;
 
-/// Three members that have been well for a while.
+/// Returns a converged three-member cluster with the strict reconfiguration check enabled.
 fn well(seed: u64) -> World {
     let mut world = cluster::calm(seed);
     (world.coming.on, world.coming.strict) = (true, true);
@@ -29,14 +30,15 @@ fn well(seed: u64) -> World {
     world
 }
 
-/// All agree, and have heard of each other for long enough.
+/// Waits until the cluster has converged and its members have been connected for long enough to count as
+/// healthy.
 fn settle(world: &mut World) {
     world.agree().unwrap();
     world.wait(Duration::from_secs(7)).unwrap();
     world.agree().unwrap();
 }
 
-/// Asks `node`, and waits for the answer.
+/// Requests `change` on `node` and waits for the response.
 fn ask(world: &mut World, node: usize, change: MemberChange) -> Answer {
     world.stand_at(node);
     let number = world.ask(change).unwrap();
@@ -48,7 +50,7 @@ fn refused(world: &mut World, node: usize, change: MemberChange) -> ApiError {
     ask(world, node, change).unwrap_err()
 }
 
-/// The ids in an answer, learners with a minus.
+/// Returns the member IDs in a response, with the IDs of learners negated.
 fn ids(answer: Answer) -> Vec<i64> {
     let Ok(Response::Members { members, .. }) = answer else { panic!("{answer:?}") };
     members.iter().map(|m| if m.is_learner { -(m.id as i64) } else { m.id as i64 }).collect()
@@ -77,7 +79,7 @@ fn follower(world: &World) -> usize {
 }
 
 #[test]
-fn founders_publish_their_names() {
+fn initial_members_publish_their_names_and_urls() {
     let mut world = well(1);
     for node in 0..3 {
         world.stand_at(node);
@@ -91,7 +93,7 @@ fn founders_publish_their_names() {
 }
 
 #[test]
-fn a_learner_joins_and_is_promoted_when_it_is_in_sync() {
+fn learner_can_be_promoted_only_after_it_has_caught_up() {
     let mut world = well(2);
     let asked = follower(&world);
     let learner = world.add_node();
@@ -107,14 +109,15 @@ fn a_learner_joins_and_is_promoted_when_it_is_in_sync() {
 }
 
 #[test]
-fn a_member_whose_disk_is_lost_is_replaced_under_a_new_id() {
+fn member_with_a_lost_disk_is_replaced_under_a_new_id() {
     let mut world = well(3);
     let (asked, leader) = (follower(&world), world.leader().unwrap());
     let lost = (0..3).find(|node| ![asked, leader].contains(node)).unwrap();
     world.take_away(lost);
     world.coming.lost = Some(lost);
     let new = world.add_node();
-    // It is found to be down after an election timeout; until then three are needed for four, and two are there.
+    // The lost member counts as down after an election timeout. Adding a voter is then rejected, because four
+    // voters need a quorum of three and only two are running.
     world.wait(Duration::from_secs(2)).unwrap();
     assert_eq!(refused(&mut world, asked, add(new, false)), ApiError::UnhealthyCluster);
     assert_eq!(refused(&mut world, asked, MemberChange::Remove(id(leader))), ApiError::UnhealthyCluster);
@@ -129,7 +132,7 @@ fn a_member_whose_disk_is_lost_is_replaced_under_a_new_id() {
 }
 
 #[test]
-fn a_leader_that_is_removed_steps_down_and_refuses_what_comes_after() {
+fn removed_leader_steps_down_and_rejects_further_requests() {
     let mut world = well(4);
     let leader = world.leader().unwrap();
     ask(&mut world, leader, MemberChange::Remove(id(leader))).unwrap();
@@ -141,7 +144,7 @@ fn a_leader_that_is_removed_steps_down_and_refuses_what_comes_after() {
 }
 
 #[test]
-fn changes_that_mean_nothing_are_refused_in_etcds_words() {
+fn invalid_changes_are_rejected_with_etcd_errors() {
     let mut world = well(5);
     let node = follower(&world);
     let new = world.add_node();
@@ -170,7 +173,7 @@ fn changes_that_mean_nothing_are_refused_in_etcds_words() {
 }
 
 #[test]
-fn changes_asked_for_at_once_are_made_one_after_the_other() {
+fn concurrent_changes_are_applied_one_at_a_time() {
     let mut world = well(6);
     let nodes = [world.add_node(), world.add_node()];
     let numbers: Vec<usize> = (0..3)
@@ -182,8 +185,8 @@ fn changes_asked_for_at_once_are_made_one_after_the_other() {
         .collect();
     world.run_until(|world| numbers.iter().all(|number| world.answer(*number).is_some())).unwrap();
     let answers: Vec<Answer> = numbers.iter().map(|number| world.answer(*number).cloned().unwrap()).collect();
-    // The first new member makes four, of whom three are started and well, which is what five would need; the second
-    // one does not come to six.
+    // After the first add there are four voters, three of them started and healthy. That would be a quorum of
+    // five voters, and the second add cannot bring the count to six.
     assert!(answers.iter().any(Answer::is_ok), "{answers:?}");
     let known =
         |error: &ApiError| [ApiError::UnhealthyCluster, ApiError::NotEnoughStartedMembers].contains(error);
@@ -194,7 +197,7 @@ fn changes_asked_for_at_once_are_made_one_after_the_other() {
 }
 
 #[test]
-fn a_learner_that_was_cut_off_hears_that_it_was_removed() {
+fn partitioned_learner_learns_of_its_removal_after_reconnecting() {
     let mut world = well(7);
     let asked = follower(&world);
     let learner = world.add_node();
@@ -216,11 +219,11 @@ fn a_learner_that_was_cut_off_hears_that_it_was_removed() {
 }
 
 #[test]
-fn a_change_without_a_leader_was_never_proposed_and_one_that_got_lost_may_have_been() {
+fn lost_change_times_out_and_change_without_a_leader_exceeds_its_deadline() {
     let mut world = well(8);
     world.network.weather = Weather::fair();
     let (asked, leader) = (follower(&world), world.leader().unwrap());
-    // The message to the leader is lost, and so is whatever it says.
+    // Drop the forwarded change and all other messages from this follower to the leader.
     world.network.cut(asked, leader);
     world.stand_at(asked);
     let lost = world.ask(MemberChange::Remove(id(asked))).unwrap();
@@ -236,11 +239,11 @@ fn a_change_without_a_leader_was_never_proposed_and_one_that_got_lost_may_have_b
 }
 
 #[test]
-fn a_member_that_does_not_vote_asks_whether_it_is_one_after_a_restart_too() {
+fn removed_member_learns_of_its_removal_after_a_restart() {
     let mut world = well(9);
     let leader = world.leader().unwrap();
     ask(&mut world, leader, MemberChange::Remove(id(leader))).unwrap();
-    // What it has applied is not in a checkpoint yet, and that it was committed is not in its log.
+    // At this point the applied removal is not in a checkpoint, and the WAL does not record its commit.
     world.kill();
     world.agree().unwrap();
     open(&mut world, leader);
@@ -250,7 +253,7 @@ fn a_member_that_does_not_vote_asks_whether_it_is_one_after_a_restart_too() {
 }
 
 #[test]
-fn who_hears_only_others_that_were_removed_asks_still() {
+fn removed_member_learns_of_its_removal_despite_messages_from_another_removed_member() {
     let mut world = well(10);
     let removed = world.leader().unwrap();
     let new = world.add_node();
@@ -272,7 +275,8 @@ fn who_hears_only_others_that_were_removed_asks_still() {
     world.run_until(|world| world.leader().is_some()).unwrap();
     let leader = world.leader().unwrap();
     ask(&mut world, leader, MemberChange::Remove(id(others[0]))).unwrap();
-    // From now on two of the past hear each other: one votes and asks for the other's vote, who does not.
+    // The two removed members can now reach each other. One still considers itself a voter and keeps
+    // requesting the vote of the other, which is not a voter.
     world.network.mend();
     cut_off(&mut world, &[others[1], others[2]]);
     open(&mut world, removed);
@@ -281,7 +285,7 @@ fn who_hears_only_others_that_were_removed_asks_still() {
     assert!(world.replica().is_removed());
 }
 
-/// Takes the rows of members out of the index, as the first versions never wrote them.
+/// Deletes the member's row from the index, to imitate the early versions that did not write it.
 fn forget_rows(disk: &mut MemDisk, limits: pager::Limits) {
     let opened = pager::open(disk, None, limits).unwrap();
     let mut payload = Payload::decode(&opened.payload).unwrap();
@@ -304,7 +308,7 @@ fn forget_rows(disk: &mut MemDisk, limits: pager::Limits) {
 }
 
 #[test]
-fn a_directory_of_the_first_versions_knows_ids_and_learns_the_rest() {
+fn data_directory_without_member_rows_opens_and_gains_member_attributes() {
     let mut world = World::new(3);
     world.open().unwrap();
     world.let_clients(20);
@@ -315,7 +319,7 @@ fn a_directory_of_the_first_versions_knows_ids_and_learns_the_rest() {
     let blank = Member { id: id(0), ..Member::default() };
     assert_eq!(world.replica().roster().members().collect::<Vec<_>>(), [&blank]);
     world.stop().unwrap();
-    // A version that tells its name.
+    // Restart as a version that publishes the member's name.
     world.coming.on = true;
     world.open().unwrap();
     let is_named =
@@ -328,7 +332,7 @@ fn a_directory_of_the_first_versions_knows_ids_and_learns_the_rest() {
 }
 
 #[test]
-fn a_leader_that_stood_still_renews_no_lease_before_it_knows_that_it_leads() {
+fn paused_leader_confirms_its_leadership_before_renewing_a_lease() {
     let mut world = cluster::calm(11);
     world.make_peace().unwrap();
     world.agree().unwrap();
@@ -337,10 +341,10 @@ fn a_leader_that_stood_still_renews_no_lease_before_it_knows_that_it_leads() {
         world.agree().unwrap();
         let leader = world.leader().unwrap();
         world.stand_at(leader);
-        // One that does not run out meanwhile.
+        // Take the lease that expires last, so that it outlives the test.
         world.replica().lessor().by_due().into_iter().last()
     });
-    let lease = lease.expect("clients ask for leases");
+    let lease = lease.expect("the workload grants a lease");
     assert!(matches!(world.renew(lease), Renewal::Renewed(_)));
     let leader = world.standing_at();
     world.pause(Duration::from_millis(900));

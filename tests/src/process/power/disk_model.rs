@@ -1,11 +1,16 @@
-//! A disk as its promises describe it: what is stable, what is only in caches, and what a power cut may leave of both.
+//! A model of a disk that distinguishes durable from cached data, and computes what a power failure may
+//! leave.
 //!
-//! The promises are those of `engine/src/disk/mod.rs`. A durable write is stable by its own end, a cached one by a sync
-//! that began after its end; until then each of its 512-byte units is there or not. A file that grew may be as short
-//! as it was. A name is changed for good when the operation ends; while it is under way, it is changed or not.
+//! The model follows the guarantees in `engine/src/disk/mod.rs`:
 //!
-//! A killed process loses no cache. What it had under way is looked up in its files ([`Drive::settle`]) and from then on
-//! is cached like anything else that nobody synced.
+//! - A durable write is stable once it completes. A cached write is stable once a sync completes that started
+//!   after the write had completed. Until then, each of its 512-byte sectors may or may not survive.
+//! - A file that has grown may fall back to any length down to its last stable one.
+//! - A create, rename or remove is stable once it completes. While it is in flight, it takes effect entirely
+//!   or not at all.
+//!
+//! Killing a process does not lose cached data. [`DiskModel::reconcile`] looks up the effect of its in-flight
+//! operations in the real files, and from then on treats it like any other unsynced data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -17,32 +22,32 @@ use crate::harness::random::Random;
 
 use super::recording::{Event, Op, What};
 
-/// What a disk writes wholly or not at all.
+/// The size in bytes of the unit that a disk writes atomically.
 const UNIT: u64 = 512;
-/// Images are written in pieces; those of zeroes are left out.
+/// The size in bytes of the chunks in which an image is written. Chunks of zeros become holes.
 const PIECE: usize = 64 << 10;
 
-/// A file by the order of creation; names change, this does not.
+/// The index of a file in creation order. Like an inode number, it survives a rename.
 type Number = usize;
 
-/// A disk.
+/// The files and directory entries of a simulated disk.
 #[derive(Debug, Default)]
 pub struct Drive {
     files: Vec<Contents>,
-    /// What a running server sees.
+    /// The directory entries that a running server sees.
     visible: BTreeMap<String, Number>,
-    /// What a power cut leaves at least.
+    /// The directory entries that are guaranteed to survive a power failure.
     stable: BTreeMap<String, Number>,
-    /// By id, which is the order of their beginnings.
+    /// The operations in flight, by ID. IDs increase in the order in which operations start.
     under_way: BTreeMap<u64, UnderWay>,
-    /// Changes of names that a killed process made and nobody made stable since.
+    /// The directory changes that a killed process left in flight and that no sync has covered since.
     unsynced: Vec<Change>,
 }
 
 #[derive(Debug, Default)]
 struct Contents {
     stable: Vec<u8>,
-    /// Not stable yet, in the order begun.
+    /// The writes that are not stable yet, in the order in which they started.
     pending: Vec<Pending>,
 }
 
@@ -61,6 +66,8 @@ impl Pending {
     }
 }
 
+/// An operation that has started but not completed. A sync `covers` the writes that had completed when it
+/// started.
 #[derive(Debug)]
 enum UnderWay {
     Write { number: Number, durable: bool },
@@ -68,7 +75,7 @@ enum UnderWay {
     Change(Change),
 }
 
-/// A change of names.
+/// A change to a directory.
 #[derive(Clone, Debug)]
 enum Change {
     Create { path: String, number: Number, len: u64 },
@@ -76,20 +83,20 @@ enum Change {
     Remove { path: String },
 }
 
-/// What a power cut takes of the caches.
+/// The amount of a file's unsynced data that a power failure destroys.
 #[derive(Clone, Copy, Debug)]
 enum Loss {
     Nothing,
     Everything,
-    /// So many units of a hundred.
+    /// Each sector is lost with this probability, in percent.
     Units(u64),
 }
 
-/// Files by path.
+/// The contents of a data directory, by relative path.
 pub type Image = BTreeMap<String, Vec<u8>>;
 
 impl Drive {
-    /// A disk with these files, all stable.
+    /// Creates a disk on which `files` are stable.
     pub fn new(files: Image) -> Drive {
         let mut drive = Drive::default();
         for (path, stable) in files {
@@ -100,14 +107,20 @@ impl Drive {
         drive
     }
 
-    /// Goes on by one event.
+    /// Applies the next event of a recording.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the recording is inconsistent: an operation ends without having started, refers to a missing
+    /// file, or is a durable write that overlaps a write in flight.
     pub fn handle(&mut self, event: &Event) {
         match &event.what {
             What::Begin(op) => {
                 let begun = self.begin(event.id, op);
                 self.under_way.insert(event.id, begun);
             }
-            // A failed operation ends the process; it may have happened in part.
+            // A failed operation stops the server. It stays in flight, because it may have had a partial
+            // effect.
             What::End(false) => {}
             What::End(true) => {
                 let begun = self.under_way.remove(&event.id);
@@ -121,16 +134,17 @@ impl Drive {
             *self
                 .visible
                 .get(path)
-                .unwrap_or_else(|| panic!("operation {id} is about {path}, which is not there"))
+                .unwrap_or_else(|| panic!("operation {id} refers to {path}, which does not exist"))
         };
         match op {
             Op::Write { path, offset, data, durable } => {
                 let number = number(path);
                 let pending = Pending { id, offset: *offset, data: data.clone(), ended: false };
-                // What has ended, perhaps in a process that was killed, is on its way before this.
+                // A completed write, possibly from a killed process, is ordered before this one. Only an
+                // overlap with a write in flight has an undefined result.
                 let overlaps = |other: &Pending| *durable && !other.ended && other.overlaps(&pending);
                 let overlaps = self.files[number].pending.iter().any(overlaps);
-                assert!(!overlaps, "operation {id} on {path}: what is stable then is not defined");
+                assert!(!overlaps, "durable write {id} to {path} overlaps a write in flight");
                 self.files[number].pending.push(pending);
                 UnderWay::Write { number, durable: *durable }
             }
@@ -162,11 +176,12 @@ impl Drive {
             }
             UnderWay::Write { number, durable: false } => {
                 let pending = self.files[number].pending.iter_mut().find(|pending| pending.id == id);
-                pending.expect("it was pushed when it began").ended = true;
+                pending.expect("a write is pending from its start").ended = true;
             }
             UnderWay::Sync { number, covers } => self.files[number].harden(&covers),
             UnderWay::Change(change) => {
-                // Its directory was synced, and with it whatever an earlier process had changed there.
+                // The operation synced its directory, which also made the changes of earlier processes in
+                // that directory stable.
                 let (synced, others) =
                     self.unsynced.drain(..).partition(|earlier| earlier.directory() == change.directory());
                 self.unsynced = others;
@@ -180,8 +195,15 @@ impl Drive {
         }
     }
 
-    /// The process was killed and its files are in `directory`: what it had under way is what is found there, and
-    /// everything else must be found as recorded; the error names the first file that is not.
+    /// Updates the model after the process has exited, using the real files in `directory`.
+    ///
+    /// Operations that were in flight take the effect that is found in the files. Everything else must be
+    /// exactly as recorded.
+    ///
+    /// # Errors
+    ///
+    /// The outer error is a failure to read `directory`. The inner error names the first file that differs
+    /// from the recording.
     pub fn settle(&mut self, directory: &Path) -> io::Result<Result<(), String>> {
         let found = read_tree(directory)?;
         for (id, begun) in std::mem::take(&mut self.under_way) {
@@ -190,7 +212,7 @@ impl Drive {
                     let path = self.visible.iter().find(|(_, of)| **of == number).map(|(path, _)| path);
                     let bytes = path.and_then(|path| found.get(path)).map_or(&[][..], Vec::as_slice);
                     let pending = self.files[number].pending.iter_mut().find(|pending| pending.id == id);
-                    let pending = pending.expect("it was pushed when it began");
+                    let pending = pending.expect("a write is pending from its start");
                     let start = bytes.len().min(pending.offset as usize);
                     let end = bytes.len().min(start + pending.data.len());
                     pending.data = bytes[start..end].to_vec();
@@ -210,14 +232,14 @@ impl Drive {
                 UnderWay::Change(_) => {}
             }
         }
-        // Ids begin anew with the next process.
+        // Renumber the pending writes, because the next process starts its IDs from the beginning.
         for (id, pending) in self.files.iter_mut().flat_map(|file| &mut file.pending).enumerate() {
             pending.id = SETTLED + id as u64;
         }
         Ok(self.compare(&found))
     }
 
-    /// Whether `found` is what a running server sees.
+    /// Checks that `found` equals the files that a running server would see according to the model.
     fn compare(&self, found: &Image) -> Result<(), String> {
         let expected: Image = self
             .visible
@@ -226,14 +248,19 @@ impl Drive {
             .collect();
         let names = |image: &Image| image.keys().cloned().collect::<Vec<_>>();
         if names(&expected) != names(found) {
-            return Err(format!("recorded are {:?}, there are {:?}", names(&expected), names(found)));
+            return Err(format!(
+                "the recording has files {:?}, but found {:?}",
+                names(&expected),
+                names(found)
+            ));
         }
         for (path, bytes) in expected {
             let other = &found[&path];
             if bytes != *other {
                 let at = bytes.iter().zip(other).position(|(a, b)| a != b);
                 return Err(format!(
-                    "{path} is not as recorded: {} bytes, recorded {}, first difference at {at:?}",
+                    "{path} differs from the recording: {} bytes, recorded {}, first difference at \
+                     {at:?}",
                     other.len(),
                     bytes.len()
                 ));
@@ -242,7 +269,7 @@ impl Drive {
         Ok(())
     }
 
-    /// What a power cut in this moment may leave; `random` decides.
+    /// Returns one image that a power failure could leave at this point, chosen by `random`.
     pub fn cut(&self, random: &mut Random) -> Image {
         let mut names = self.stable.clone();
         let under_way = self.under_way.values().filter_map(|begun| match begun {
@@ -252,7 +279,7 @@ impl Drive {
         let mut skipped = BTreeSet::new();
         let mut lengths = BTreeMap::new();
         for change in self.unsynced.iter().chain(under_way) {
-            // A change rests on those before it that have the same names.
+            // A change cannot survive unless all earlier changes to the same paths do.
             if random.percent(50) || change.paths().iter().any(|path| skipped.contains(path)) {
                 skipped.extend(change.paths());
                 continue;
@@ -286,7 +313,7 @@ impl Drive {
     }
 }
 
-/// How long a file is that was growing from `min` to `max`.
+/// Chooses the length of a file that was growing from `min` to `max` bytes, favoring the two extremes.
 fn length_between(min: u64, max: u64, random: &mut Random) -> u64 {
     match random.below(3) {
         0 => max,
@@ -295,14 +322,13 @@ fn length_between(min: u64, max: u64, random: &mut Random) -> u64 {
     }
 }
 
-/// Ids of writes of processes that are gone: beyond those of any recording.
+/// The first ID for the pending writes of processes that have exited. It is above every recorded ID.
 const SETTLED: u64 = 1 << 63;
 
 impl Contents {
-    /// These writes are stable now.
-    /// What a write replaces is not pending any more.
+    /// Removes the bytes that write `id` overwrites from all earlier pending writes.
     fn supersede(&mut self, id: u64) {
-        let newer = self.pending.iter().rposition(|pending| pending.id == id).expect("it was pushed");
+        let newer = self.pending.iter().rposition(|pending| pending.id == id).expect("the write is pending");
         let (from, len) = (self.pending[newer].offset, self.pending[newer].data.len());
         let behind = self.pending.split_off(newer);
         for Pending { id, offset, data, ended } in std::mem::take(&mut self.pending) {
@@ -316,13 +342,15 @@ impl Contents {
         self.pending.extend(behind);
     }
 
+    /// Makes the pending writes with the given IDs stable.
     fn harden(&mut self, ids: &[u64]) {
         for pending in self.pending.extract_if(.., |pending| ids.contains(&pending.id)) {
             overlay(&mut self.stable, pending.offset, &pending.data);
         }
     }
 
-    /// The bytes with those units of pending writes that `keeps` says; with `ended_only`, of those that ended.
+    /// Returns the stable contents, overlaid with each pending sector for which `keeps` returns true. If
+    /// `ended_only` is set, writes in flight are ignored.
     fn after(&self, mut keeps: impl FnMut() -> bool, ended_only: bool) -> Vec<u8> {
         let mut bytes = self.stable.clone();
         for Pending { offset, data, .. } in self.pending.iter().filter(|pending| pending.ended || !ended_only)
@@ -331,7 +359,7 @@ impl Contents {
             let mut at = *offset;
             while at < end {
                 let unit_end = end.min((at / UNIT + 1) * UNIT);
-                // A lost unit may still have made the file longer.
+                // A lost sector may still have extended the file.
                 bytes.resize(bytes.len().max(unit_end as usize), 0);
                 if keeps() {
                     overlay(&mut bytes, at, &data[(at - offset) as usize..(unit_end - offset) as usize]);
@@ -362,7 +390,7 @@ impl Change {
         }
     }
 
-    /// All renames stay in their directory.
+    /// Returns the directory that the change modifies. The server never renames across directories.
     fn directory(&self) -> String {
         let path = self.paths().remove(0);
         path.rsplit_once('/').map_or(String::new(), |(directory, _)| directory.to_owned())
@@ -393,7 +421,11 @@ impl Change {
     }
 }
 
-/// All files below `directory`, by their paths from there.
+/// Reads all files under `directory`, keyed by their relative paths.
+///
+/// # Errors
+///
+/// Fails if a directory or file cannot be read.
 pub fn read_tree(directory: &Path) -> io::Result<Image> {
     let mut image = Image::new();
     for entry in fs::read_dir(directory)? {
@@ -410,6 +442,10 @@ pub fn read_tree(directory: &Path) -> io::Result<Image> {
 }
 
 /// Writes `image` to the new directory `target`.
+///
+/// # Errors
+///
+/// Fails if a file already exists or cannot be written.
 pub fn write_tree(image: &Image, target: &Path) -> io::Result<()> {
     for directory in ["log", "history"] {
         fs::create_dir_all(target.join(directory))?;
@@ -443,7 +479,7 @@ mod tests {
         Some(Op::Write { path: "old".into(), offset, data: vec![byte; 1024], durable })
     }
 
-    /// All images of many cuts, each file as one letter a unit.
+    /// Returns the distinct images of 400 power failures, with each sector shown as its first byte.
     fn cuts(drive: &Drive) -> BTreeSet<String> {
         let mut random = Random::new(1);
         let letters = |bytes: &Vec<u8>| -> String {
@@ -462,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn a_durable_write_replaces_what_was_cached_under_it() {
+    fn durable_write_supersedes_the_cached_data_it_overwrites() {
         let half = |offset, byte| {
             Some(Op::Write { path: "old".into(), offset, data: vec![byte; 512], durable: true })
         };
@@ -473,14 +509,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_cut_may_leave() {
+    fn power_failure_leaves_exactly_the_allowed_images() {
         let sync = || Some(Op::Sync { path: "old".into() });
         let create = || Some(Op::Create { path: "new".into(), len: 512 });
         let rename = || Some(Op::Rename { from: "old".into(), to: "new".into() });
         let torn = &["old=oo", "old=no", "old=on", "old=nn"][..];
         type Case<'a> = (&'a str, &'a [(u64, Option<Op>)], &'a [&'a str]);
         let cases: &[Case<'_>] = &[
-            ("a durable write under way", &[(1, write(0, b'n', true))], torn),
+            ("a durable write in flight", &[(1, write(0, b'n', true))], torn),
             ("a durable write", &[(1, write(0, b'n', true)), (1, None)], &["old=nn"]),
             ("a cached write", &[(1, write(0, b'n', false)), (1, None)], torn),
             (
@@ -488,18 +524,18 @@ mod tests {
                 &[(2, sync()), (1, write(0, b'n', false)), (1, None), (2, None)],
                 torn,
             ),
-            ("a sync under way", &[(1, write(0, b'n', false)), (1, None), (2, sync())], torn),
+            ("a sync in flight", &[(1, write(0, b'n', false)), (1, None), (2, sync())], torn),
             ("a synced write", &[(1, write(0, b'n', false)), (1, None), (2, sync()), (2, None)], &["old=nn"]),
             (
                 "a file that grows",
                 &[(1, write(512, b'n', false)), (1, None)],
                 &["old=oo", "old=on", "old=oo0", "old=on0", "old=oon", "old=onn"],
             ),
-            ("a create under way", &[(1, create())], &["old=oo", "new= old=oo", "new=0 old=oo"]),
+            ("a create in flight", &[(1, create())], &["old=oo", "new= old=oo", "new=0 old=oo"]),
             ("a create", &[(1, create()), (1, None)], &["new=0 old=oo"]),
-            ("a rename under way", &[(1, rename())], &["old=oo", "new=oo"]),
+            ("a rename in flight", &[(1, rename())], &["old=oo", "new=oo"]),
             ("a rename", &[(1, rename()), (1, None)], &["new=oo"]),
-            ("a remove under way", &[(1, Some(Op::Remove { path: "old".into() }))], &["old=oo", ""]),
+            ("a remove in flight", &[(1, Some(Op::Remove { path: "old".into() }))], &["old=oo", ""]),
         ];
         for (name, events, expected) in cases {
             assert_eq!(

@@ -1,15 +1,21 @@
-//! Whether what clients were told, and what is stored, could be the work of one correct server.
+//! Checks that the replies to clients and the stored history are consistent with one correct etcd server.
 //!
-//! Every answer of etcd carries a revision, so strict serializability is decided without a search:
+//! The [`Checker`] records every call (a request and its reply). From time to time the simulator gives it a
+//! [`Dump`] of everything that a member stores. Because etcd's responses carry a revision, the checker can
+//! decide strict serializability without searching through the possible orders of the calls:
 //!
-//! 1. The stored history gives the order: each revision is claimed by the one call whose answer names it, or, if
-//!    nobody was answered, by a call with unknown outcome that would write exactly these bytes (values are unique).
-//! 2. Each call is repeated on the [`Model`] at its place; every field of its answer must come out the same.
-//! 3. Real time: a call that began after another had ended sees at least its revision, and writes a later one. A
-//!    serializable read owes that only to what the same process had told.
-//! 4. Whatever was acknowledged or seen is still there after every crash; a call takes effect at most once.
+//! 1. The stored history defines the order. Each revision is matched to the one call whose reply names it. If
+//!    no reply does, it is matched to a call with an unknown outcome that would have written exactly the
+//!    stored changes (values are unique), or to the expiry of a lease.
+//! 2. Each call is executed on the [`Model`] at its position in that order. Every field of the reply must
+//!    equal the model's.
+//! 3. The order must respect real time. A call that starts after another has ended must observe at least that
+//!    call's revision, and must write a later one. For a serializable read this applies only to earlier calls
+//!    that the same process served.
+//! 4. Everything that was acknowledged or read must survive every crash, and a call takes effect at most
+//!    once.
 //!
-//! Compactions and alarms change no revision: any order that real time allows is accepted for them.
+//! Compactions and alarms do not create revisions, so any order that real time allows is accepted for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,96 +23,100 @@ use std::time::Duration;
 use engine::error::ApiError;
 use engine::request::{AlarmAction, AlarmKind};
 
+use crate::auth_checker::Rights;
 use crate::call::{Kv, MEMBER, Op, Reply, Request};
 use crate::clock::Clock;
 use crate::dump::Dump;
 use crate::model::{At, Change, Model};
-use crate::rights::Rights;
 
-/// Counts the beginnings and ends of calls.
+/// A logical timestamp. It increases whenever a call starts, a call ends or a process exits.
 pub type Moment = u64;
 
-/// Not yet.
+/// The end time of a call that has not ended and may therefore still take effect.
 const NEVER: Moment = Moment::MAX;
 
-/// A call of a client.
+/// A client request, together with its timing and its reply.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// What was asked.
+    /// The request that the client sent.
     pub request: Request,
-    /// Which member it met.
+    /// The node that received the request.
     node: usize,
-    /// When that process was started.
+    /// Identifies the process that received the request, by the time at which its predecessor exited.
     born: Moment,
     begun: Moment,
     ended: Moment,
-    /// On the simulated clock.
+    /// The start on the simulated clock. Lease TTLs are checked against this clock.
     begun_at: Duration,
     ended_at: Duration,
-    /// Without one the outcome is unknown.
+    /// The reply, or `None` if the outcome is unknown.
     reply: Option<Reply>,
 }
 
-/// A revision has no call behind it: a lease ran out.
+/// Indicates that a revision was created by the expiry of a lease, not by a call.
 struct RanOut;
 
-/// How many of what was judged.
+/// Counts what a run checked. Tests use the counts to confirm that the runs exercised enough cases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Calls with an answer.
+    /// Calls that ended with a known outcome.
     pub answered: u64,
-    /// Calls that a crash left without one, and that took effect.
+    /// Calls with an unknown outcome that created a revision.
     pub resolved: u64,
-    /// Calls that a crash left without one, and that did not.
+    /// Calls with an unknown outcome that did not create a revision.
     pub lost: u64,
-    /// Stored histories read.
+    /// Dumps that were verified.
     pub dumps: u64,
-    /// Records that were missing in them, as they may.
+    /// Records that were absent from dumps because they had been reclaimed legitimately.
     pub reclaimed: u64,
-    /// Terms that had a leader.
+    /// Terms in which a leader was elected.
     pub leaders: u64,
-    /// Hashes of compactions in which two members were found to agree.
+    /// Comparisons of a compaction hash between two different members.
     pub hashes: u64,
-    /// States of a leader that a member put in the place of its own.
+    /// Raft snapshots that members installed.
     pub installed: u64,
-    /// Changes of members that were made, and that were refused.
+    /// Membership changes that succeeded, and membership changes that returned an error.
     pub changes: (u64, u64),
-    /// Leases that ran out under another leader than the one that gave them their time.
+    /// Leases that expired after an election that followed their last grant or renewal.
     pub inherited: u64,
 }
 
-/// The judge of one run.
+/// Records the calls of one run and verifies them against dumps of the store.
 #[derive(Clone, Debug, Default)]
 pub struct Judge {
+    /// The history that has been verified so far.
     model: Model,
-    /// Calls since the last dump.
+    /// The calls that started after the last dump.
     calls: Vec<Call>,
     moment: Moment,
-    /// When the process was started.
+    /// For each node, the time at which its previous process exited.
     born: BTreeMap<usize, Moment>,
-    /// As of the last dump.
+    /// The compaction revision in the last dump.
     compacted: Option<i64>,
+    /// Whether the NOSPACE alarm was active in the last dump.
     no_space: bool,
-    /// All calls about leases so far that are not among `calls`.
+    /// All grants, revocations and renewals from before the last dump.
     lease_calls: Vec<Call>,
-    /// When each revision was first seen.
+    /// The simulated time at which each revision was first published by any member.
     seen_at: BTreeMap<i64, Duration>,
-    /// When leaders were elected.
+    /// The simulated times at which leaders were elected.
     elections: Vec<Duration>,
-    /// The simulated time.
+    /// The current simulated time. The caller keeps it up to date.
     pub now: Duration,
-    /// There are several members, each with its own clock.
+    /// Whether the run has several members. Their clocks may then drift, and a call may take effect after the
+    /// member that received it has crashed.
     pub of_group: bool,
-    /// The product may raise the alarm by itself.
+    /// Whether a disk may be full, so that a member may raise the NOSPACE alarm without a client request.
     pub full_disk: bool,
-    /// Users and roles.
+    /// The checker for users and roles.
     pub rights: Rights,
-    /// What was judged.
+    /// Counts of what has been checked.
     pub tally: Tally,
 }
 
 impl Judge {
-    /// A call begins.
+    /// Records that a client sent `request` to `node`. Returns an index that identifies the call until the
+    /// next [`Checker::verify`].
     pub fn begin(&mut self, node: usize, request: Request) -> usize {
         self.moment += 1;
         let born = self.born.get(&node).copied().unwrap_or(0);
@@ -116,30 +126,37 @@ impl Judge {
         self.calls.len() - 1
     }
 
-    /// A call has its answer; a timeout, or the end of the member, says nothing about the outcome.
+    /// Records the reply to a call. If the reply leaves the outcome unknown (see [`is_outcome_unknown`]), the
+    /// call stays open.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the call has already ended.
     pub fn end(&mut self, call: usize, reply: Reply) {
         self.moment += 1;
         if matches!(reply, Reply::Refused(error) if says_nothing(error)) {
             return;
         }
         let call = &mut self.calls[call];
-        assert_eq!(call.ended, NEVER, "a second answer to {:?}", call.request);
+        assert_eq!(call.ended, NEVER, "received a second reply to {:?}", call.request);
         (call.ended, call.ended_at, call.reply) = (self.moment, self.now, Some(reply));
     }
 
-    /// Revisions up to this one are there.
+    /// Records that a member has published all revisions up to `revision` by the current time.
     pub fn see(&mut self, revision: i64) {
         let last = self.seen_at.last_key_value().map_or(1, |(last, _)| *last);
         self.seen_at.extend((last + 1..=revision).map(|revision| (revision, self.now)));
     }
 
-    /// There is a new leader.
+    /// Records that a leader was elected at the current time.
     pub fn elected(&mut self) {
         self.elections.push(self.now);
     }
 
-    /// The process is gone: what has no answer never gets one. Of a single member it takes effect before whatever
-    /// follows or not at all; in a group others may have it, and bring it about later.
+    /// Records that the process on `node` exited, so that its open calls will never receive a reply.
+    ///
+    /// With a single member, such a call has either taken effect by now or never will. In a cluster it stays
+    /// open, because other members may have its entry and commit it later.
     pub fn crash(&mut self, node: usize) {
         self.moment += 1;
         if !self.of_group {
@@ -149,33 +166,39 @@ impl Judge {
         self.born.insert(node, self.moment);
     }
 
-    /// The call as it was begun.
+    /// Returns the request of a call.
     pub fn request(&self, call: usize) -> &Request {
         &self.calls[call].request
     }
 
-    /// Which member the call met.
+    /// Returns the node that received a call.
     pub fn asked(&self, call: usize) -> usize {
         self.calls[call].node
     }
 
-    /// Highest revision a client was told of since the last dump, or stored then.
+    /// Returns the highest revision in the last dump or in any reply since then.
     pub fn seen_revision(&self) -> i64 {
         let told = self.calls.iter().filter_map(|call| call.reply.as_ref()?.revision()).max();
         told.unwrap_or(0).max(self.model.revision())
     }
 
-    /// The versions that the last dump confirmed.
+    /// Returns the model, which holds the history up to the last dump.
     pub fn model(&self) -> &Model {
         &self.model
     }
 
-    /// The compaction revision that the last dump confirmed; -1 for none.
+    /// Returns the compaction revision in the last dump, or -1 if there has been no compaction.
     pub fn compacted(&self) -> i64 {
         self.compacted.unwrap_or(-1)
     }
 
-    /// Compares all calls since the last dump with what is stored now. No call may be open.
+    /// Verifies all calls since the previous dump against `dump`, and adds the new revisions to the model.
+    ///
+    /// No call may still be in flight, because the checker discards the calls afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the first violation of the rules in the module documentation.
     pub fn settle(&mut self, dump: &Dump) -> Result<(), String> {
         self.compare_known(dump)?;
         let base = self.model.revision();
@@ -201,11 +224,14 @@ impl Judge {
         Ok(())
     }
 
-    /// What was stored at the last dump is stored still.
+    /// Checks that the revisions of the previous dump are still stored and unchanged.
     fn compare_known(&self, dump: &Dump) -> Result<(), String> {
         let known = self.model.revision();
         if dump.revision < known {
-            return Err(format!("revision {known} was stored, and now the store ends at {}", dump.revision));
+            return Err(format!(
+                "revision {known} was stored earlier, but now the store ends at {}",
+                dump.revision
+            ));
         }
         for (&revision, changes) in dump.changes.range(..=known) {
             let was = self.model.changes(revision);
@@ -216,24 +242,28 @@ impl Judge {
         Ok(())
     }
 
-    /// Finds the call behind each new revision, and moves the model on.
+    /// Finds the cause of each new revision, checks it against the model, and adds the revision to the model.
+    /// Returns the index of the call that wrote each revision. Lease expiries have no entry.
     fn claim(&mut self, dump: &Dump) -> Result<BTreeMap<i64, usize>, String> {
         let mut claims = BTreeMap::new();
-        for (at, call) in self.calls.iter().enumerate() {
+        for (index, call) in self.calls.iter().enumerate() {
             let Some(reply) = call.reply.as_ref().filter(|reply| reply.is_change()) else { continue };
-            let revision = reply.revision().expect("a change has a revision");
-            if let Some(other) = claims.insert(revision, at) {
+            let revision = reply.revision().expect("the reply to a write has a revision");
+            if let Some(other) = claims.insert(revision, index) {
                 return Err(format!(
-                    "two calls were told of revision {revision}: {:?} and {:?}",
+                    "two calls were acknowledged with revision {revision}: {:?} and {:?}",
                     self.calls[other].request, call.request
                 ));
             }
             if revision <= self.model.revision() {
-                return Err(format!("revision {revision} was used before {:?} got it", call.request));
+                return Err(format!(
+                    "{:?} was acknowledged with revision {revision}, which already existed",
+                    call.request
+                ));
             }
             if revision > dump.revision {
                 return Err(format!(
-                    "acknowledged and lost: {:?} at revision {revision}; the store ends at {}",
+                    "acknowledged write was lost: {:?} at revision {revision}; the store ends at {}",
                     call.request, dump.revision
                 ));
             }
@@ -257,20 +287,20 @@ impl Judge {
             claims.insert(revision, claimed);
             let call = &self.calls[claimed];
             let mut compacted = self.compactions(call);
-            let at = compacted.find_map(|compacted| {
+            let matching = compacted.find_map(|compacted| {
                 let lease = self.may_exist(call);
                 let at = At { revision: revision - 1, compacted, no_space: false, lease };
                 let (reply, changes) = self.model.execute(&call.request, &at);
                 let same = call.reply.as_ref().is_none_or(|given| *given == reply) && changes == stored;
                 same.then_some(changes)
             });
-            let Some(changes) = at else {
+            let Some(changes) = matching else {
                 let (compacted, lease) = (self.compacted(), self.may_exist(call));
                 let at = At { revision: revision - 1, compacted, no_space: false, lease };
                 let (reply, changes) = self.model.execute(&call.request, &at);
                 return Err(format!(
-                    "{:?} at revision {revision} was answered {:?} and stored {stored:?}; right is {reply:?} and \
-                     {changes:?}",
+                    "{:?} at revision {revision} returned {:?} and stored {stored:?}, but the model expects \
+                     {reply:?} and {changes:?}",
                     call.request, call.reply
                 ));
             };
@@ -280,8 +310,8 @@ impl Judge {
         Ok(claims)
     }
 
-    /// What is behind a revision that no answer names: a call, or the end of a lease that ran out. Where both could be,
-    /// a revocation that was cut off goes first.
+    /// Finds the cause of a revision that no reply names: either a call or a lease expiry. If both are
+    /// possible, a revocation that was interrupted by a crash is preferred.
     fn behind(
         &self,
         revision: i64,
@@ -302,9 +332,12 @@ impl Judge {
         Ok(Err(RanOut))
     }
 
-    /// The same where clients ask for one thing more than once, and what one call can have done another may have done as
-    /// well: the call taken for another revision, if there is one for that in turn (an augmenting path of Kuhn's matching).
-    /// Revisions in `tried` are not asked again.
+    /// Frees a call for `revision` by changing earlier matches, and returns that call.
+    ///
+    /// Clients retry requests, so several calls with an unknown outcome may fit the same revision, and the
+    /// first choice may leave a later revision without a call. This function takes a call that is matched to
+    /// another revision, provided that the other revision can in turn be given a different call. This is an
+    /// augmenting path in Kuhn's bipartite matching algorithm. Revisions in `tried` are skipped.
     fn exchange(
         &self,
         revision: i64,
@@ -314,20 +347,21 @@ impl Judge {
     ) -> Option<usize> {
         tried.insert(revision);
         let stored = |revision| dump.changes.get(&revision).map_or(&[][..], Vec::as_slice);
-        let taken: Vec<(i64, usize)> = claims.iter().map(|(at, call)| (*at, *call)).collect();
-        for (at, call) in taken {
-            if self.calls[call].reply.is_some() || tried.contains(&at) {
+        let taken: Vec<(i64, usize)> =
+            claims.iter().map(|(other_revision, call)| (*other_revision, *call)).collect();
+        for (other_revision, call) in taken {
+            if self.calls[call].reply.is_some() || tried.contains(&other_revision) {
                 continue;
             }
             let mut others = claims.clone();
-            others.remove(&at);
+            others.remove(&other_revision);
             if self.unknown_behind(revision, stored(revision), &others) != Ok(call) {
                 continue;
             }
             others.insert(revision, call);
-            let other = self.unknown_behind(at, stored(at), &others).ok();
-            if let Some(other) = other.or_else(|| self.exchange(at, dump, &mut others, tried)) {
-                others.insert(at, other);
+            let other = self.unknown_behind(other_revision, stored(other_revision), &others).ok();
+            if let Some(other) = other.or_else(|| self.exchange(other_revision, dump, &mut others, tried)) {
+                others.insert(other_revision, other);
                 others.remove(&revision);
                 *claims = others;
                 return Some(call);
@@ -336,7 +370,8 @@ impl Judge {
         None
     }
 
-    /// The unanswered call that wrote exactly `stored`.
+    /// Finds a call that is not matched to a revision yet and that could have written exactly `stored` at
+    /// `revision`.
     fn unknown_behind(
         &self,
         revision: i64,
@@ -349,13 +384,15 @@ impl Judge {
             let (reply, changes) = self.model.execute(&call.request, &at);
             changes == stored && call.reply.as_ref().is_none_or(|given| *given == reply)
         };
-        // Whether a revocation changed keys does not show in its answer.
+        // The reply to a revocation does not show whether it deleted keys, so it is a candidate too.
         let is_open = |call: &Call| call.reply.is_none() || matches!(call.reply, Some(Reply::Revoked { .. }));
-        // Nor was it begun after a later revision had been told of, or over before an earlier one was asked for.
-        let told = claims.range(revision + 1..).map(|(_, nth)| self.calls[*nth].ended).min();
+        // The call must have started before any later revision was acknowledged, and must not have ended
+        // before the writer of an earlier revision started.
+        let earliest_later_end = claims.range(revision + 1..).map(|(_, nth)| self.calls[*nth].ended).min();
         let asked = claims.range(..revision).map(|(_, nth)| self.calls[*nth].begun).max();
         let seen_at = self.seen_at.get(&revision).copied().unwrap_or(self.now);
-        // Nor is one behind it that a crash had ended before somebody asked who did not see it.
+        // A call is also ruled out if a linearizable request started after it had ended (for example by a
+        // crash) and observed an older revision.
         let unseen = |ended: Moment| {
             let later =
                 self.calls.iter().filter(|call| call.begun > ended && !call.request.is_serializable());
@@ -364,27 +401,28 @@ impl Judge {
         let fits = |(nth, call): &(usize, &Call)| {
             is_open(call)
                 && call.begun_at <= seen_at
-                && told.is_none_or(|told| call.begun <= told)
-                && asked.is_none_or(|asked| asked <= call.ended)
+                && earliest_later_end.is_none_or(|end| call.begun <= end)
+                && asked.is_none_or(|start| start <= call.ended)
                 && !matches!(call.request, Request::Renew(_))
                 && !claims.values().any(|claimed| claimed == nth)
                 && !stored.is_empty()
                 && self.compactions(call).any(|compacted| writes(call, compacted))
                 && !unseen(call.ended)
         };
-        // A revocation that was answered found its lease, so none before it had been carried out. Deletes may look alike:
-        // the one that was cut off first goes first.
+        // Prefer an acknowledged revocation: it found its lease, so no earlier revocation had taken effect.
+        // Among other candidates, such as identical deletes, prefer the one that ended first.
         let found = self
             .calls
             .iter()
             .enumerate()
             .filter(fits)
             .min_by_key(|(_, call)| (call.reply.is_none(), call.ended));
-        let lost = || format!("revision {revision} came from nowhere: {stored:?}");
-        found.map(|(nth, _)| nth).ok_or_else(lost)
+        let no_writer = || format!("revision {revision} was not written by any call: {stored:?}");
+        found.map(|(nth, _)| nth).ok_or_else(no_writer)
     }
 
-    /// Calls that changed nothing must be right at the revision they name, or, refused, at one that was possible.
+    /// Checks the calls that created no revision. A reply must match the model at the revision in its header.
+    /// An error has no header, so it must match at some revision that the call could have observed.
     fn check_unchanging(
         &self,
         dump: &Dump,
@@ -403,7 +441,7 @@ impl Judge {
             let revisions = match reply.revision() {
                 Some(revision) if revision > dump.revision => {
                     return Err(format!(
-                        "{:?} saw revision {revision}; the store ends at {}",
+                        "{:?} observed revision {revision}, but the store ends at {}",
                         call.request, dump.revision
                     ));
                 }
@@ -415,7 +453,7 @@ impl Judge {
                 let at = At { revision: *revisions.end(), compacted, no_space, lease: self.may_exist(call) };
                 let right = self.model.execute(&call.request, &at).0;
                 return Err(format!(
-                    "{:?} was answered {reply:?}; at revisions {revisions:?} right is {right:?}",
+                    "{:?} returned {reply:?}, but at revisions {revisions:?} the model expects {right:?}",
                     call.request
                 ));
             }
@@ -423,6 +461,8 @@ impl Judge {
         Ok(())
     }
 
+    /// Returns whether the model gives `reply` at `revision` without changing keys, for some combination of
+    /// compaction, alarm and lease state that the call could have encountered.
     fn is_right(&self, call: &Call, reply: &Reply, revision: i64) -> bool {
         let leases = [(true, self.may_exist(call)), (false, self.may_be_missing(call))];
         let leases = leases.into_iter().filter_map(|(exists, possible)| possible.then_some(exists));
@@ -438,7 +478,8 @@ impl Judge {
         })
     }
 
-    /// Until when a call's answer promised the lease, at least.
+    /// Returns the time until which a successful grant or renewal guarantees that the lease exists. In a
+    /// cluster this allows for a leader whose clock runs fast.
     fn lease_until(&self, call: &Call) -> Option<Duration> {
         let seconds = match (&call.request, call.reply.as_ref()?) {
             (Request::Grant { ttl, .. }, Reply::Granted { .. }) => *ttl,
@@ -449,13 +490,14 @@ impl Judge {
         Some(call.begun_at + if self.of_group { Clock::shortest(time) } else { time })
     }
 
-    /// Calls about a lease, of all lives, but for one.
+    /// Returns the calls other than `call` that refer to `lease`: all calls since the last dump, and the
+    /// grants, revocations and renewals of the whole run.
     fn others_about<'a>(&'a self, lease: i64, call: &'a Call) -> impl Iterator<Item = &'a Call> {
         let all = self.lease_calls.iter().chain(&self.calls);
         all.filter(move |other| !std::ptr::eq(*other, call) && other.request.lease() == Some(lease))
     }
 
-    /// Whether the lease that a call names may have existed when it was carried out.
+    /// Returns whether the lease that `call` refers to may have existed when the call was executed.
     fn may_exist(&self, call: &Call) -> bool {
         let Some(lease) = call.request.lease() else { return false };
         let mut granted = false;
@@ -472,8 +514,9 @@ impl Judge {
         granted
     }
 
-    /// Whether it may not have: unless somebody was told that it has time until after the call, and nobody tried to end
-    /// it.
+    /// Returns whether the lease that `call` refers to may have been absent when the call was executed. This
+    /// is false only if an earlier reply guaranteed the lease beyond the end of the call, and no revocation
+    /// could have taken effect.
     fn may_be_missing(&self, call: &Call) -> bool {
         let Some(lease) = call.request.lease() else { return true };
         let revoked = |other: &Call| {
@@ -487,8 +530,8 @@ impl Judge {
         self.others_about(lease, call).any(revoked) || !self.others_about(lease, call).any(promised)
     }
 
-    /// The lease whose end a revision may be because it ran out: all its keys at once, in order, and not before the
-    /// time that anybody was promised.
+    /// Returns the lease whose expiry explains `revision`, if there is one. The revision must delete all keys
+    /// of the lease, in key order. It is an error if that happened while a reply still guaranteed the lease.
     fn run_out(&self, revision: i64, stored: &[Change]) -> Result<Option<i64>, String> {
         let Some(first) = stored.first() else { return Ok(None) };
         let before = self.model.get(&first.key, revision - 1);
@@ -501,44 +544,51 @@ impl Judge {
         if about.clone().any(|call| matches!(call.reply, Some(Reply::Revoked { .. }))) {
             return Ok(None);
         }
-        let at = self.seen_at.get(&revision).copied().unwrap_or(self.now);
-        let promised =
-            |call: &&Call| call.ended_at <= at && self.lease_until(call).is_some_and(|until| until > at);
+        let expired_at = self.seen_at.get(&revision).copied().unwrap_or(self.now);
+        let promised = |call: &&Call| {
+            call.ended_at <= expired_at && self.lease_until(call).is_some_and(|until| until > expired_at)
+        };
         match about.clone().find(promised) {
             None => Ok(Some(lease)),
-            // A delete, or a revocation, that was cut off may look the same.
+            // A delete or revocation with an unknown outcome may have made the same changes.
             Some(_) if self.calls.iter().any(|call| call.reply.is_none()) => Ok(None),
-            Some(call) => Err(format!("lease {lease} ran out at {at:?}, before the time of {call:?}")),
+            Some(call) => {
+                Err(format!("lease {lease} expired at {expired_at:?}, before the end of the TTL of {call:?}"))
+            }
         }
     }
 
-    /// Whether there was an election between the last promise of time for the lease that ran out and its end.
+    /// Returns whether a leader was elected between the last grant or renewal of a lease and its expiry at
+    /// `revision`.
     fn is_inherited(&self, revision: i64, stored: &[Change]) -> bool {
         let before = stored.first().and_then(|first| self.model.get(&first.key, revision - 1));
         let lease = before.map(|kv| kv.lease);
         let about = self.lease_calls.iter().chain(&self.calls).filter(|call| call.request.lease() == lease);
-        let at = self.seen_at.get(&revision).copied().unwrap_or(self.now);
+        let expired_at = self.seen_at.get(&revision).copied().unwrap_or(self.now);
         let given = about.filter(|call| self.lease_until(call).is_some()).map(|call| call.ended_at);
-        let given = given.filter(|given| *given < at).max();
-        given.is_some_and(|given| self.elections.iter().any(|election| (given..at).contains(election)))
+        let given = given.filter(|given| *given < expired_at).max();
+        given
+            .is_some_and(|given| self.elections.iter().any(|election| (given..expired_at).contains(election)))
     }
 
-    /// Renewals tell of leases that may exist, and of none only if there may be none.
+    /// Checks that a renewal succeeds only if the lease may exist, and reports a missing lease only if it may
+    /// be absent.
     fn check_renewals(&self) -> Result<(), String> {
         for call in &self.calls {
-            let right = match &call.reply {
+            let is_valid = match &call.reply {
                 Some(Reply::Renewed(0)) => self.may_be_missing(call),
                 Some(Reply::Renewed(_)) => self.may_exist(call),
                 _ => true,
             };
-            if !right {
-                return Err(format!("a lease came or went: {call:?}"));
+            if !is_valid {
+                return Err(format!("a renewal response contradicts the lifetime of its lease: {call:?}"));
             }
         }
         Ok(())
     }
 
-    /// Compaction revisions that a call may have met.
+    /// Returns the compaction revisions that may have been in effect when `call` was executed: the highest
+    /// one that had certainly completed, and every higher one that may have.
     fn compactions<'a>(&'a self, call: &'a Call) -> impl Iterator<Item = i64> + 'a {
         let compactions = || {
             let calls = self.calls.iter().filter(move |other| !std::ptr::eq(*other, call));
@@ -555,7 +605,7 @@ impl Judge {
         std::iter::once(least).chain(begun.map(|(revision, _)| revision))
     }
 
-    /// Whether NOSPACE may have been raised, or not raised, when a call was carried out.
+    /// Returns whether the NOSPACE alarm may have been in the state `raised` when `call` was executed.
     fn may_be_raised(&self, call: &Call, raised: bool) -> bool {
         let flips = |to: bool| {
             self.calls.iter().filter(move |other| {
@@ -564,7 +614,7 @@ impl Judge {
                     && !matches!(other.reply, Some(Reply::Refused(_)))
             })
         };
-        // The state at `since` lasts unless it was certainly flipped afterwards and before the call.
+        // The state at `since` persists unless an opposite request certainly ran between then and `call`.
         let lasts = |since: Moment| {
             !flips(!raised)
                 .any(|other| other.reply.is_some() && since < other.begun && other.ended < call.begun)
@@ -575,14 +625,15 @@ impl Judge {
                 .any(|other| other.begun < call.ended && (std::ptr::eq(other, call) || lasts(other.ended)))
     }
 
-    /// Later revisions do not belong to calls that were over when earlier ones began, and no read goes back.
+    /// Checks that the order of revisions respects real time, and that no reply is stale or from the future.
     fn check_time(&self, claims: &BTreeMap<i64, usize>, seen: &Seen) -> Result<(), String> {
         let mut first_end = (NEVER, 0);
         for (&revision, &nth) in claims.iter().rev() {
             let call = &self.calls[nth];
             if first_end.0 < call.begun {
                 return Err(format!(
-                    "revision {revision} was begun after revision {} had been answered: {:?}",
+                    "the write of revision {revision} started after revision {} had been \
+                     acknowledged: {:?}",
                     first_end.1, call.request
                 ));
             }
@@ -598,26 +649,27 @@ impl Judge {
             };
             if revision < least {
                 return Err(format!(
-                    "stale: {:?} saw revision {revision} after {least} had been seen",
+                    "stale reply: {:?} observed revision {revision} after {least} had been observed",
                     call.request
                 ));
             }
-            // Nor any of the revisions before it.
+            // The writers of this revision and of all earlier ones must have started before the call ended.
             let written = claims.range(..=revision).map(|(_, nth)| self.calls[*nth].begun).max();
             if written.is_some_and(|begun| begun > call.ended) {
-                return Err(format!("{:?} saw revision {revision} before it was written", call.request));
+                return Err(format!("{:?} observed revision {revision} before it was written", call.request));
             }
         }
         Ok(())
     }
 
-    /// What a process had told of before a call of its own began.
+    /// Returns the highest revision that the process serving `call` had returned before the call started.
     fn seen_in_life(&self, call: &Call) -> i64 {
         let same = |other: &&Call| (other.node, other.born) == (call.node, call.born);
         let before = self.calls.iter().filter(same).filter(|other| other.ended < call.begun);
         before.filter_map(|other| other.reply.as_ref()?.revision()).max().unwrap_or(0)
     }
 
+    /// Checks that the stored compaction revision is one that a call starting now could encounter.
     fn check_compacted(&self, dump: &Dump) -> Result<(), String> {
         let now = Call {
             begun_at: self.now,
@@ -631,10 +683,11 @@ impl Judge {
         };
         let possible: Vec<i64> = self.compactions(&now).collect();
         let kept = possible.contains(&dump.compacted);
-        let wrong = || format!("the compaction revision is {}; possible are {possible:?}", dump.compacted);
+        let wrong = || format!("the compaction revision is {}; expected one of {possible:?}", dump.compacted);
         if kept { Ok(()) } else { Err(wrong()) }
     }
 
+    /// Checks that the stored alarm state is one that a call starting now could encounter.
     fn check_alarms(&self, dump: &Dump) -> Result<(), String> {
         let now = Call {
             begun_at: self.now,
@@ -649,33 +702,44 @@ impl Judge {
         let raised = match dump.alarms[..] {
             [] => false,
             [(MEMBER, AlarmKind::NoSpace)] => true,
-            ref other => return Err(format!("alarms nobody raised: {other:?}")),
+            ref other => return Err(format!("the store has alarms that no client raised: {other:?}")),
         };
         let kept = self.may_be_raised(&now, raised);
-        if kept { Ok(()) } else { Err(format!("the alarm was lost, or came back: {:?}", dump.alarms)) }
+        if kept { Ok(()) } else { Err(format!("an alarm was lost or has reappeared: {:?}", dump.alarms)) }
     }
 
-    /// Compares an answer at `revision`, given outside any call, with the model.
+    /// Compares the result of a range read with the model. The read must have been made at the state of the
+    /// last dump; it is not recorded as a call.
+    ///
+    /// # Errors
+    ///
+    /// Returns both replies if they differ.
     pub fn check_range(&self, range: &crate::call::Range, reply: &Reply) -> Result<(), String> {
         let (revision, compacted) = (self.model.revision(), self.compacted());
         let at = At { revision, compacted, no_space: false, lease: false };
         let (right, _) = self.model.execute(&Request::Op(Op::Range(range.clone())), &at);
-        if right == *reply { Ok(()) } else { Err(format!("{range:?} gives {reply:?}; right is {right:?}")) }
+        if right == *reply {
+            Ok(())
+        } else {
+            Err(format!("{range:?} returned {reply:?}, but the model expects {right:?}"))
+        }
     }
 }
 
-/// Highest revision that clients were told of, or that a crash left behind, over time.
+/// The highest revision known to exist at each point in logical time. A revision is known to exist once a
+/// reply has named it, or once a crash has ended the call that wrote it.
 struct Seen {
+    /// The revision of the previous dump.
     base: i64,
-    /// By end of a call, the highest so far.
+    /// The end time of each call, in ascending order, with the highest revision known by then.
     ended: Vec<(Moment, i64)>,
 }
 
 impl Seen {
     fn of(calls: &[Call], claims: &BTreeMap<i64, usize>, base: i64) -> Seen {
         let told = calls.iter().filter_map(|call| Some((call.ended, call.reply.as_ref()?.revision()?)));
-        let left = claims.iter().map(|(revision, nth)| (calls[*nth].ended, *revision));
-        let mut ended: Vec<(Moment, i64)> = told.chain(left).collect();
+        let written = claims.iter().map(|(revision, nth)| (calls[*nth].ended, *revision));
+        let mut ended: Vec<(Moment, i64)> = told.chain(written).collect();
         ended.sort_unstable();
         let mut highest = base;
         for (_, revision) in &mut ended {
@@ -685,19 +749,20 @@ impl Seen {
         Seen { base, ended }
     }
 
-    /// What a call that begins now must see.
+    /// Returns the lowest revision that a linearizable call starting at `moment` may observe.
     fn before(&self, moment: Moment) -> i64 {
         let after = self.ended.partition_point(|(ended, _)| *ended < moment);
         after.checked_sub(1).map_or(self.base, |last| self.ended[last].1)
     }
 }
 
-/// Nobody knows what became of it, or will.
+/// Returns whether a request that failed with `error` may nevertheless have taken effect, or may still do so.
 pub fn says_nothing(error: ApiError) -> bool {
     matches!(error, ApiError::Timeout | ApiError::TimeoutLeaderFailed | ApiError::Stopped)
 }
 
-/// Refused before anybody looked at the store: it says nothing of it, and there is no effect.
+/// Returns whether `error` means that the request was rejected before it reached the store. Such a request
+/// has no effect, and the error implies nothing about the contents of the store.
 pub fn never_looked(error: ApiError) -> bool {
     matches!(
         error,
@@ -709,7 +774,7 @@ pub fn never_looked(error: ApiError) -> bool {
     )
 }
 
-/// A version as records hold it.
+/// Copies the fields of a stored record into an owned [`Kv`].
 pub fn kv_of(fields: &engine::mvcc::wire::KeyValue<'_>) -> Kv {
     Kv {
         key: bytes::Bytes::copy_from_slice(fields.key),
@@ -722,139 +787,4 @@ pub fn kv_of(fields: &engine::mvcc::wire::KeyValue<'_>) -> Kv {
 }
 
 #[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-
-    use super::*;
-    use crate::call::{Keys, Range};
-
-    fn put(key: &'static str, value: &'static str) -> Request {
-        let (key, value) = (Bytes::from_static(key.as_bytes()), Bytes::from_static(value.as_bytes()));
-        Request::Op(Op::Put { key, value, prev_kv: false, ignore_value: false, lease: 0 })
-    }
-
-    fn get(key: &'static str) -> Request {
-        Request::Op(Op::Range(Range::of(Keys::one(Bytes::from_static(key.as_bytes())), 0)))
-    }
-
-    fn done(revision: i64) -> Reply {
-        Reply::Put { revision, prev: None }
-    }
-
-    fn found(revision: i64, kvs: &[Kv]) -> Reply {
-        Reply::Range { revision, kvs: kvs.to_vec(), more: false, count: kvs.len() as i64 }
-    }
-
-    fn kv(key: &'static str, value: &'static str, modified: i64) -> Kv {
-        let (key, value) = (Bytes::from_static(key.as_bytes()), Bytes::from_static(value.as_bytes()));
-        Kv { key, value, created: modified, modified, version: 1, lease: 0 }
-    }
-
-    /// A store in which each revision from 2 on created one key.
-    fn stored(kvs: &[(&'static str, &'static str)]) -> Dump {
-        let created = (2..).zip(kvs).map(|(revision, &(key, value))| {
-            let kv = kv(key, value, revision);
-            (revision, vec![Change { key: kv.key.clone(), kv: Some(kv) }])
-        });
-        let changes: BTreeMap<i64, Vec<Change>> = created.collect();
-        Dump { revision: 1 + kvs.len() as i64, compacted: -1, changes, ..Dump::default() }
-    }
-
-    /// Judges calls that follow each other; the last `open` of them are cut off by a crash.
-    fn judge(calls: &[(Request, Option<Reply>)], dump: &Dump) -> Result<Tally, String> {
-        let mut judge = Judge::default();
-        for (request, reply) in calls {
-            let call = judge.begin(0, request.clone());
-            if let Some(reply) = reply {
-                judge.end(call, reply.clone());
-            }
-        }
-        judge.crash(0);
-        judge.settle(dump).map(|()| judge.tally)
-    }
-
-    #[test]
-    fn what_one_server_could_do_is_right() {
-        let check = |calls: &[(Request, Option<Reply>)], dump: Dump, resolved: u64, lost: u64| {
-            let tally = judge(calls, &dump).unwrap();
-            assert_eq!((tally.resolved, tally.lost), (resolved, lost), "{calls:?}");
-        };
-        check(&[], stored(&[]), 0, 0);
-        check(&[(put("a", "1"), Some(done(2)))], stored(&[("a", "1")]), 0, 0);
-        // Without an answer it may be there or not.
-        check(&[(put("a", "1"), None)], stored(&[("a", "1")]), 1, 0);
-        check(&[(put("a", "1"), None)], stored(&[]), 0, 1);
-        check(&[(put("a", "1"), Some(Reply::Refused(ApiError::Timeout)))], stored(&[("a", "1")]), 1, 0);
-        let read = (get("a"), Some(found(2, &[kv("a", "1", 2)])));
-        check(&[(put("a", "1"), Some(done(2))), read], stored(&[("a", "1")]), 0, 0);
-    }
-
-    #[test]
-    fn what_none_could_do_is_not() {
-        let check = |calls: &[(Request, Option<Reply>)], dump: Dump, says: &str| {
-            let error = judge(calls, &dump).unwrap_err();
-            assert!(error.contains(says), "{error}");
-        };
-        let first = || (put("a", "1"), Some(done(2)));
-        check(&[first()], stored(&[]), "acknowledged and lost");
-        check(&[first()], stored(&[("a", "2")]), "was answered");
-        check(&[], stored(&[("a", "1")]), "came from nowhere");
-        check(&[(put("a", "1"), None)], stored(&[("a", "1"), ("a", "1")]), "came from nowhere");
-        check(&[first(), (put("b", "2"), Some(done(2)))], stored(&[("a", "1")]), "two calls were told");
-        check(&[first(), (get("a"), Some(found(1, &[])))], stored(&[("a", "1")]), "stale");
-        check(&[first(), (get("a"), Some(found(2, &[])))], stored(&[("a", "1")]), "was answered");
-        check(&[first(), (get("a"), Some(found(3, &[])))], stored(&[("a", "1")]), "saw revision 3");
-        let early = (get("a"), Some(found(2, &[kv("a", "1", 2)])));
-        check(&[early, first()], stored(&[("a", "1")]), "before it was written");
-        let behind = (get("a"), Some(found(3, &[kv("a", "2", 3)])));
-        let open = (put("a", "2"), None);
-        check(
-            &[open, behind, (put("b", "1"), None)],
-            stored(&[("b", "1"), ("a", "2")]),
-            "before it was written",
-        );
-        let late = [(put("a", "1"), Some(done(3))), (put("b", "2"), Some(done(2)))];
-        check(&late, stored(&[("b", "2"), ("a", "1")]), "was begun after");
-        check(&[first()], Dump { compacted: 2, ..stored(&[("a", "1")]) }, "compaction revision");
-        let alarms = vec![(MEMBER, AlarmKind::NoSpace)];
-        check(&[first()], Dump { alarms, ..stored(&[("a", "1")]) }, "alarm");
-    }
-
-    #[test]
-    fn a_call_begun_after_a_revision_was_seen_is_not_behind_it() {
-        let check = |seen: u64, begun: u64, right: bool| {
-            let mut judge = Judge::default();
-            let at = |judge: &mut Judge, second: u64| judge.now = Duration::from_secs(second);
-            if seen < begun {
-                at(&mut judge, seen);
-                judge.see(2);
-            }
-            at(&mut judge, begun);
-            judge.begin(0, put("a", "1"));
-            if seen >= begun {
-                at(&mut judge, seen);
-                judge.see(2);
-            }
-            judge.crash(0);
-            assert_eq!(
-                judge.settle(&stored(&[("a", "1")])).is_ok(),
-                right,
-                "seen at {seen}, begun at {begun}"
-            );
-        };
-        check(2, 1, true);
-        check(1, 1, true);
-        check(1, 2, false);
-    }
-
-    #[test]
-    fn what_was_stored_stays() {
-        let mut judge = Judge::default();
-        let call = judge.begin(0, put("a", "1"));
-        judge.end(call, done(2));
-        judge.settle(&stored(&[("a", "1")])).unwrap();
-        judge.settle(&stored(&[("a", "1")])).unwrap();
-        assert!(judge.clone().settle(&stored(&[("a", "2")])).unwrap_err().contains("changed"));
-        assert!(judge.settle(&stored(&[])).unwrap_err().contains("now the store ends"));
-    }
-}
+mod tests;

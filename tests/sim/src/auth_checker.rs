@@ -1,9 +1,12 @@
-//! Users and roles: whether what members have of them could have come of what an administrator asked.
+//! Checks that the stored users and roles are consistent with the administrator's requests.
 //!
-//! The administrator asks one thing after the other. A request without an answer may happen at any time after, or never, so
-//! several states can be right at a time; what is stored must be one of them. What becomes of a request is the engine's own
-//! rule ([`Auth::answer`]), which is compared with etcd elsewhere: here it is judged whether it happens once, for good, and
-//! everywhere.
+//! The simulated administrator sends one request at a time. A request with an unknown outcome may take effect
+//! at any later time or never, so the checker tracks a set of possible states. Every response and every
+//! stored state must match one of them.
+//!
+//! The effect of a request is computed by the engine itself ([`Auth::execute`]), whose rules other tests
+//! compare with etcd. This module checks only that each request takes effect at most once, durably, and on
+//! all members.
 
 use engine::apply::Answer;
 use engine::auth::permission::{Access, Permission};
@@ -13,19 +16,19 @@ use engine::response::Response;
 
 use crate::checker::{never_looked, says_nothing};
 
-/// With more requests whose outcome is unknown there are too many states.
+/// The maximum number of requests with an unknown outcome. It bounds the number of possible states.
 const OPEN_MAX: usize = 3;
 
-/// Few, so that requests get in each other's way.
+/// There are only a few user names, roles and keys, so that requests often conflict.
 const USERS: [&str; 4] = ["root", "ann", "bob", "eve"];
 const ROLES: [&str; 3] = ["root", "reader", "writer"];
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-/// The judge of users and roles.
+/// Tracks the states that the users and roles may be in.
 #[derive(Clone, Debug)]
 pub struct Rights {
     asked: Vec<AuthRequest<'static>>,
-    /// What may be stored, and which requests may still happen to it.
+    /// Each possible state, with the indexes of the requests that may still be applied to it.
     possible: Vec<(Auth, Vec<usize>)>,
 }
 
@@ -36,12 +39,12 @@ impl Default for Rights {
 }
 
 impl Rights {
-    /// Whether it can follow one request more.
+    /// Returns whether few enough requests have an unknown outcome for another request to be tracked.
     pub fn is_clear(&self) -> bool {
         self.possible.iter().all(|(_, open)| open.len() < OPEN_MAX)
     }
 
-    /// Something is asked. Returns its number.
+    /// Records that `request` was sent. Returns the number to pass to [`AuthChecker::end`].
     pub fn begin(&mut self, request: AuthRequest<'static>) -> usize {
         let number = self.asked.len();
         self.asked.push(request);
@@ -49,7 +52,11 @@ impl Rights {
         number
     }
 
-    /// It is answered.
+    /// Records the response to request `number`, and discards the states that contradict it.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if no possible state would have produced the response.
     pub fn end(&mut self, number: usize, answer: &Answer) -> Result<(), String> {
         let told = match answer {
             Err(error) if says_nothing(*error) => return Ok(()),
@@ -59,7 +66,12 @@ impl Rights {
             }
             Err(error) => Err(*error),
             Ok(Response::Auth { answer, .. }) => Ok(answer),
-            Ok(other) => return Err(format!("{:?} was answered {other:?}", self.asked[number])),
+            Ok(other) => {
+                return Err(format!(
+                    "{:?} returned a response of the wrong type: {other:?}",
+                    self.asked[number]
+                ));
+            }
         };
         self.widen();
         let request = &self.asked[number];
@@ -75,18 +87,23 @@ impl Rights {
         self.possible = before.clone().into_iter().filter_map(happens).collect();
         match self.possible.is_empty() {
             false => Ok(()),
-            true => {
-                Err(format!("users and roles: {request:?} was answered {answer:?} after one of {before:?}"))
-            }
+            true => Err(format!(
+                "users and roles: {request:?} returned {answer:?}, which is impossible in any of {before:?}"
+            )),
         }
     }
 
-    /// A member has this, and nothing is under way.
+    /// Checks the users and roles that a member stores, and makes them the only possible state. No request
+    /// may be in flight.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if `stored` is not one of the possible states.
     pub fn settle(&mut self, stored: &Auth) -> Result<(), String> {
         self.widen();
         if !self.possible.iter().any(|(auth, _)| auth == stored) {
             return Err(format!(
-                "users and roles: {stored:?} is stored, right is one of {:?}",
+                "users and roles: {stored:?} is stored; expected one of {:?}",
                 self.possible
             ));
         }
@@ -94,7 +111,7 @@ impl Rights {
         Ok(())
     }
 
-    /// Adds what comes about if some of the unanswered requests happen now.
+    /// Adds every state that results from applying some of the pending requests, in any order.
     fn widen(&mut self) {
         let mut next = 0;
         while let Some((before, open)) = self.possible.get(next).cloned() {
@@ -112,7 +129,7 @@ impl Rights {
     }
 }
 
-/// Something an administrator could ask for, sensible or not.
+/// Returns a random auth request, which is not necessarily valid in the current state.
 pub fn any_request(pcg: &mut Pcg) -> AuthRequest<'static> {
     let mut one = |of: &[&'static str]| of[pcg.below(of.len() as u64) as usize];
     let (user, role, key, password) = (one(&USERS), one(&ROLES), one(&KEYS), one(&["hash", "other hash"]));
@@ -156,27 +173,27 @@ mod tests {
     }
 
     #[test]
-    fn what_was_answered_is_stored() {
+    fn acknowledged_request_must_be_stored() {
         let mut rights = Rights::default();
         let number = rights.begin(ANN);
         rights.end(number, &done()).unwrap();
         assert!(rights.clone().settle(&Auth::default()).is_err());
         rights.settle(&with_ann()).unwrap();
         let number = rights.begin(ANN);
-        assert!(rights.clone().end(number, &done()).is_err(), "it is there already");
+        assert!(rights.clone().end(number, &done()).is_err(), "the user already exists");
         rights.end(number, &Err(ApiError::UserExists)).unwrap();
     }
 
     #[test]
-    fn what_was_not_may_be_and_happens_once() {
+    fn request_with_unknown_outcome_takes_effect_at_most_once() {
         let mut rights = Rights::default();
         let first = rights.begin(ANN);
         rights.end(first, &Err(ApiError::Timeout)).unwrap();
         rights.clone().settle(&Auth::default()).unwrap();
         rights.clone().settle(&with_ann()).unwrap();
         let second = rights.begin(AuthRequest::UserDelete("ann"));
-        // It had happened in between.
+        // The delete succeeds, so the add must have taken effect before it.
         rights.end(second, &done()).unwrap();
-        assert!(rights.settle(&with_ann()).is_err(), "it happens a second time");
+        assert!(rights.settle(&with_ann()).is_err(), "the add must not take effect a second time");
     }
 }

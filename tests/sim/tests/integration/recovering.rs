@@ -1,5 +1,8 @@
-//! Members of a group whose logs are damaged: one keeps what stands before, counts for nothing, and is repaired by the
-//! leader; with two of three there is none.
+//! Scripted cases in which cluster members have a corrupt WAL.
+//!
+//! Such a member keeps the entries before the corruption and enters the recovering state. It does not count
+//! towards a quorum until the leader has repaired its log. If two of three members are recovering, no leader
+//! can be elected.
 
 use std::time::Duration;
 
@@ -7,10 +10,10 @@ use raft::Term;
 use sim::cluster;
 use sim::world::World;
 
-/// Places that are damaged, each in a run of its own.
+/// The number of runs. Each corrupts the WAL at a different place.
 const PLACES: u64 = 60;
 
-/// Three members that were busy for a while, all of whom agree.
+/// Returns a converged three-member cluster that has served 80 calls.
 fn busy(seed: u64) -> World {
     let mut world = cluster::calm(seed);
     world.make_peace().unwrap();
@@ -20,7 +23,7 @@ fn busy(seed: u64) -> World {
 }
 
 #[test]
-fn a_follower_whose_log_is_damaged_is_repaired_by_the_leader() {
+fn follower_with_a_corrupt_wal_is_repaired_by_the_leader() {
     let (mut recovering, mut harmless) = (0, 0);
     for seed in 0..PLACES {
         let mut world = busy(seed);
@@ -29,7 +32,7 @@ fn a_follower_whose_log_is_damaged_is_repaired_by_the_leader() {
         world.stand_at(one);
         world.kill();
         world.rot_log();
-        // The others go on, and then it comes back.
+        // The other members continue to serve before the follower restarts.
         world.let_clients(10);
         world.run_until_quiet().unwrap();
         world.stand_at(one);
@@ -41,11 +44,11 @@ fn a_follower_whose_log_is_damaged_is_repaired_by_the_leader() {
         }
         world.inspect_all().unwrap_or_else(|stop| panic!("seed {seed}: {stop}"));
     }
-    assert!(recovering > 5 && harmless > 5, "{recovering} were recovering, to {harmless} it was nothing");
+    assert!(recovering > 5 && harmless > 5, "{recovering} runs needed recovery, and {harmless} did not");
 }
 
 #[test]
-fn a_group_of_which_two_logs_are_damaged_stops() {
+fn cluster_with_two_corrupt_wals_elects_no_leader() {
     let mut stopped = 0;
     for seed in 0..60 {
         let mut world = busy(seed);
@@ -66,17 +69,18 @@ fn a_group_of_which_two_logs_are_damaged_stops() {
             continue;
         }
         stopped += 1;
-        // Only together they knew for sure what was committed.
+        // The intact member alone cannot know which entries were committed.
         world.let_clients(20);
         world.wait(Duration::from_secs(30)).unwrap();
         assert_eq!(world.leader(), None, "seed {seed}");
     }
-    assert!(stopped > 2, "{stopped} groups stopped");
+    assert!(stopped > 2, "only {stopped} runs had two recovering members");
 }
 
-/// Found by reading: before the first checkpoint the log alone says that the cluster was founded.
+/// Before the first checkpoint, only the WAL shows that the cluster has been bootstrapped. A member that
+/// loses those entries must not bootstrap again, or it would forget its votes and acknowledgements.
 #[test]
-fn a_founder_whose_first_entries_are_damaged_does_not_found_again() {
+fn initial_member_with_corrupt_first_entries_does_not_bootstrap_again() {
     let mut recovering = 0;
     for seed in 0..PLACES {
         let mut world = cluster::calm(seed);
@@ -87,9 +91,9 @@ fn a_founder_whose_first_entries_are_damaged_does_not_found_again() {
         world.rot_log();
         world.open().unwrap_or_else(|stop| panic!("seed {seed}: {stop}"));
         let raft = world.replica().raft();
-        assert!(raft.is_recovering() || raft.term() > Term(1), "seed {seed}: it founds again");
+        assert!(raft.is_recovering() || raft.term() > Term(1), "seed {seed}: the member bootstrapped again");
         recovering += u32::from(raft.is_recovering());
         world.inspect_all().unwrap_or_else(|stop| panic!("seed {seed}: {stop}"));
     }
-    assert!(recovering > 5, "{recovering} were recovering");
+    assert!(recovering > 5, "only {recovering} runs needed recovery");
 }

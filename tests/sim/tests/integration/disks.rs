@@ -1,17 +1,18 @@
-//! One member of three whose disk stalls, is full, or has rotted, one case each. Random ones are in the clusters of
-//! `gate.rs`, damaged logs in `recovering.rs`.
+//! Scripted cases in which the disks of a three-member cluster stall, fill up or are corrupted.
+//!
+//! Corrupt WALs are covered in `recovering.rs`, and `sim --disk-faults` injects the same faults at random.
 
 use std::time::Duration;
 
 use engine::membership::MemberChange;
 use sim::call::MEMBER;
 use sim::cluster;
-use sim::coverage::Goal;
+use sim::coverage::CoveragePoint;
 use sim::faults::bit_rot::Zone;
 use sim::world::World;
 use sim::world::members::member_of;
 
-/// Three members that were busy for a while, all of whom agree.
+/// Returns a converged three-member cluster that has served 80 calls.
 fn busy(seed: u64) -> World {
     let mut world = cluster::calm(seed);
     world.coming.on = true;
@@ -22,21 +23,21 @@ fn busy(seed: u64) -> World {
 }
 
 #[test]
-fn a_leader_whose_disk_stalls_goes_on_with_the_disks_of_the_others() {
+fn leader_with_a_stalled_disk_commits_through_its_followers() {
     let mut world = busy(1);
     let leader = world.leader().unwrap();
     world.stand_at(leader);
     world.stall_disk(Duration::from_secs(3600));
     world.let_clients(50);
     world.wait(Duration::from_secs(30)).unwrap();
-    assert!(world.is_quiet(), "calls wait for the leader's disk");
-    assert!(world.goals().count(Goal::CommitBeforeOwnDisk) > 0);
+    assert!(world.is_quiet(), "calls are blocked by the leader's stalled disk");
+    assert!(world.coverage().count(CoveragePoint::CommitBeforeOwnDisk) > 0);
     world.make_peace().unwrap();
     world.inspect_all().unwrap();
 }
 
 #[test]
-fn a_follower_whose_disk_is_full_stops_nobody_and_catches_up_when_there_is_room() {
+fn follower_with_a_full_disk_does_not_block_writes_and_catches_up_later() {
     let mut world = busy(2);
     let one = (1..3).find(|node| Some(*node) != world.leader()).unwrap();
     world.stand_at(one);
@@ -45,13 +46,13 @@ fn a_follower_whose_disk_is_full_stops_nobody_and_catches_up_when_there_is_room(
     world.run_until_quiet().unwrap();
     world.make_peace().unwrap();
     world.inspect_all().unwrap();
-    assert!(world.goals().count(Goal::DiskFull) > 0);
+    assert!(world.coverage().count(CoveragePoint::DiskFull) > 0);
 }
 
-/// `process cluster --full` found it: the log had room that was laid out before, so nobody took over, and after a while the
-/// leader stopped the writes of all.
+/// A leader with a full disk can still append to its preallocated WAL space. It must transfer leadership
+/// anyway, or it eventually raises the NOSPACE alarm and blocks writes for the whole cluster.
 #[test]
-fn a_leader_whose_disk_is_full_hands_over_and_stops_nobody() {
+fn leader_with_a_full_disk_transfers_leadership_without_raising_an_alarm() {
     for seed in 3..23 {
         let mut world = busy(seed);
         let leader = world.leader().unwrap();
@@ -66,22 +67,29 @@ fn a_leader_whose_disk_is_full_hands_over_and_stops_nobody() {
             if world.leader() != Some(leader) {
                 break;
             }
-            // It may lead on only as long as it finds room in what was laid out before.
-            assert!(!world.leading().lacks_room(), "seed {seed}: it leads on without room");
+            // The node may remain the leader only while its preallocated space is sufficient.
+            assert!(
+                !world.leading().lacks_room(),
+                "seed {seed}: the node is still leader while out of space"
+            );
         }
-        assert!(world.leader().is_some_and(|now| now != leader), "seed {seed}: it leads on");
+        assert!(world.leader().is_some_and(|now| now != leader), "seed {seed}: leadership did not move");
         let raised: Vec<u64> = world.leading().store().alarms().map(|(member, _)| member).collect();
-        // Clients raise one in the name of the first member now and then.
-        assert!(raised.iter().all(|member| *member == MEMBER), "seed {seed}: {raised:?} stopped all writes");
+        // Clients occasionally raise an alarm with the ID of the first member.
+        assert!(
+            raised.iter().all(|member| *member == MEMBER),
+            "seed {seed}: the alarms of {raised:?} block all writes"
+        );
         world.let_clients(0);
         world.make_peace().unwrap();
         world.inspect_all().unwrap();
     }
 }
 
-/// Found by review: nobody raised the alarm, for the leader had room, and nothing was committed any more.
+/// If both followers are out of space, nothing can be committed. The alarm must be raised even though the
+/// leader has free space.
 #[test]
-fn two_of_three_without_room_raise_the_alarm() {
+fn full_disks_on_both_followers_raise_the_alarm() {
     let mut raised = 0;
     for seed in 3..13 {
         let mut world = busy(seed);
@@ -92,7 +100,7 @@ fn two_of_three_without_room_raise_the_alarm() {
         }
         world.let_clients(600);
         world.wait(Duration::from_secs(60)).unwrap();
-        // Some find all the room they need in what was laid out before.
+        // In some runs the preallocated space is sufficient, and no alarm is needed.
         raised += world.leading().store().alarms().filter(|(member, _)| *member != MEMBER).count();
         world.let_clients(0);
         world.make_peace().unwrap();
@@ -101,9 +109,10 @@ fn two_of_three_without_room_raise_the_alarm() {
     assert!(raised > 0);
 }
 
-/// Found by review: each new leader had waited for room for long, and asked the next one to take over, for ever.
+/// If all members are out of space, each new leader has already been waiting for space for a long time. It
+/// must not pass leadership on to the next member indefinitely.
 #[test]
-fn members_that_all_lack_room_keep_their_leader() {
+fn leadership_is_stable_when_all_disks_are_full() {
     for seed in 3..13 {
         let mut world = busy(seed);
         let before = world.leading().raft().term().0;
@@ -114,7 +123,7 @@ fn members_that_all_lack_room_keep_their_leader() {
         world.let_clients(600);
         world.wait(Duration::from_secs(60)).unwrap();
         let term = world.leading().raft().term().0;
-        assert!(term <= before + 4, "seed {seed}: from term {before} to {term}");
+        assert!(term <= before + 4, "seed {seed}: the term rose from {before} to {term}");
         world.let_clients(0);
         world.make_peace().unwrap();
         world.inspect_all().unwrap();
@@ -122,14 +131,14 @@ fn members_that_all_lack_room_keep_their_leader() {
 }
 
 #[test]
-fn a_member_whose_index_or_history_has_rotted_says_so_and_is_replaced() {
+fn member_with_a_corrupt_index_or_history_reports_it_and_can_be_replaced() {
     let (mut found, mut harmless) = (0, 0);
     for (nth, zone) in (0..12).flat_map(|nth| [(nth, Zone::Index), (nth, Zone::History), (nth, Zone::Meta)]) {
         let mut world = busy(nth);
         let one = (world.leader().unwrap() + 1) % 3;
         world.stand_at(one);
         world.kill();
-        // Either meta page would do alone.
+        // One intact meta page is enough to recover, so flip enough bits to hit both.
         let places = if zone == Zone::Meta { 40 } else { 1 };
         (0..places).for_each(|place| world.rot_store(zone, nth + place));
         let case = format!("{zone:?} {nth}");
@@ -145,10 +154,10 @@ fn a_member_whose_index_or_history_has_rotted_says_so_and_is_replaced() {
         replace(&mut world, one);
         world.inspect_all().unwrap_or_else(|stop| panic!("{case}, replaced: {stop}"));
     }
-    assert!(found > 5 && harmless > 5, "{found} were found, to {harmless} it was nothing");
+    assert!(found > 5 && harmless > 5, "corruption was detected {found} times and harmless {harmless} times");
 }
 
-/// Removes a member that is gone, and adds a new one.
+/// Removes the decommissioned `node` from the cluster, and adds and starts a new member.
 fn replace(world: &mut World, one: usize) {
     let leader = world.leader().unwrap();
     let new = world.add_node();
@@ -164,9 +173,9 @@ fn replace(world: &mut World, one: usize) {
 }
 
 #[test]
-fn a_transfer_begins_anew_when_its_receiver_was_started_again() {
+fn snapshot_transfer_restarts_when_the_receiver_restarts() {
     let mut begun_anew = 0;
-    // The transfer lies somewhere in these.
+    // The transfer takes place somewhere within this range of events.
     for events in 5..55 {
         let mut world = cluster::calm(3);
         world.settings_mut().keep_no_log();
@@ -181,7 +190,7 @@ fn a_transfer_begins_anew_when_its_receiver_was_started_again() {
         world.run_until_quiet().unwrap();
         world.stand_at(one);
         world.open().unwrap();
-        // It dies at some moment of the transfer, and comes back.
+        // Kill the receiver at some point of the transfer, and restart it.
         for _ in 0..events {
             world.step().unwrap();
         }
@@ -189,7 +198,7 @@ fn a_transfer_begins_anew_when_its_receiver_was_started_again() {
         world.kill();
         world.open().unwrap();
         world.inspect_all().unwrap_or_else(|stop| panic!("killed after {events} events: {stop}"));
-        begun_anew += world.goals().count(Goal::TransferBegunAnew);
+        begun_anew += world.coverage().count(CoveragePoint::SnapshotRestarted);
     }
-    assert!(begun_anew > 5, "{begun_anew} of 50");
+    assert!(begun_anew > 5, "only {begun_anew} of 50 runs restarted a transfer");
 }

@@ -1,4 +1,4 @@
-//! lease.md and cluster.md section 2: what a member answers that does not lead, first as a learner, then as a follower.
+//! Cases for a member that is not the leader, first as a learner and then as a voting follower.
 
 use crate::harness::proto::etcdserverpb::{
     AlarmRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
@@ -18,9 +18,9 @@ pub const CASES: &[Case] = &[Case {
         p.join();
         refuse_as_learner(p);
         p.turn(false);
-        p.repeat_until(MemberPromoteRequest { id: ADDED_ID }, TRIES_MAX, is_done);
+        p.wait_until(MemberPromoteRequest { id: ADDED_ID }, is_done);
         p.turn(true);
-        p.repeat_until(get("second"), TRIES_MAX, is_done);
+        p.wait_until(get("second"), is_done);
         pass_on_as_follower(p);
     },
 }];
@@ -66,6 +66,3 @@ fn pass_on_as_follower(p: &mut Pair) {
 fn is_done(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Reply { .. })
 }
-
-/// Until a learner has caught up, or has heard that it is none any more: at some thousand a second.
-const TRIES_MAX: usize = 20_000;

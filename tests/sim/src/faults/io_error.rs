@@ -1,4 +1,4 @@
-//! One operation fails, and the process with it.
+//! Makes one disk operation fail with an I/O error, and checks that no acknowledged write is lost.
 
 use std::io::ErrorKind;
 
@@ -9,13 +9,16 @@ use super::CALLS;
 use crate::outcome::{Outcome, Row};
 use crate::world::{Stop, World};
 
-/// Row 6: each operation of a few traces fails once. The process ends, and what it had acknowledged is there.
+/// Fails each disk operation of a few workloads in turn, up to a total of `cases` operations.
+///
+/// The process normally exits. Each operation is tested with four different continuations, and the result has
+/// one summary for each.
 pub fn failing_operations(cases: u64) -> Vec<Row> {
     let names = [
-        "an operation fails, the process ends",
-        "the same, and the power is cut",
-        "the same, killed, later a power cut",
-        "the same, a checkpoint due at every start",
+        "I/O error, restart",
+        "I/O error, power cut",
+        "I/O error, restart, later power cut",
+        "I/O error, frequent checkpoints, later power cut",
     ];
     let mut rows = names.map(Row::new);
     let mut left = cases;
@@ -43,14 +46,18 @@ pub fn failing_operations(cases: u64) -> Vec<Row> {
             }
         }
     }
-    unreachable!("there is always another seed")
+    unreachable!("the loop over seeds only ends by returning")
 }
 
-/// Whether the run came as far as the operation; `ended` says how the process did.
+/// Fails disk operation number `at` and then runs the continuation `scenario`, an index into the names above.
+///
+/// Returns whether the workload reached that operation. If the process exited, its error is stored in
+/// `exit_error`.
 fn fail_once(seed: u64, at: u64, cut: usize, ended: &mut Option<String>) -> Result<bool, Stop> {
     let mut world = World::new(seed);
     if cut == 3 {
-        // So the next process gives the slots that a failed checkpoint names to pages of its own.
+        // With a checkpoint after every entry, the next process reuses the page slots that the failed
+        // checkpoint refers to.
         world.settings_mut().checkpoint_at_once();
     }
     world.inject(at, Fault::Fail(ErrorKind::Other));
@@ -62,7 +69,7 @@ fn fail_once(seed: u64, at: u64, cut: usize, ended: &mut Option<String>) -> Resu
     };
     match life() {
         Ok(()) if world.disk().operations() <= at => return Ok(false),
-        // It was of no consequence.
+        // The process tolerated the failure.
         Ok(()) => {}
         Err(Stop::Violation(what)) => return Err(Stop::Violation(what)),
         Err(stop) => *ended = Some(stop.to_string()),
@@ -75,8 +82,9 @@ fn fail_once(seed: u64, at: u64, cut: usize, ended: &mut Option<String>) -> Resu
         world.kill();
     }
     world.open().map_err(sound)?;
-    // The log goes around the page cache, so its blocks are not clean and lost after a failed sync: the next sync is
-    // an honest one. The simulated disk does not know that.
+    // The real WAL bypasses the page cache, so a failed sync cannot leave blocks that are marked clean but
+    // were never written, and the next sync is reliable. The simulated disk does not model this, so the later
+    // power cut is skipped after a failed WAL sync.
     let log_sync = matches!(world.injected(), Some(Op::Sync { file: FileName::Log(_) }));
     if cut >= 2 && !log_sync {
         world.let_clients(12);

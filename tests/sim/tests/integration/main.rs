@@ -1,0 +1,10 @@
+//! Integration tests of the simulator. They share one binary to save build time.
+//!
+//! `random_runs` runs the random scenarios and the fault campaigns. `disks`, `members` and `recovering` are
+//! scripted cluster scenarios, and `search` tests the checker itself.
+
+mod disks;
+mod members;
+mod random_runs;
+mod recovering;
+mod search;
