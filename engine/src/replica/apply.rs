@@ -1,251 +1,307 @@
-//! Committed entries into answers: in order, one at a time, in slices.
+//! Applies committed entries to the store, publishes the result, and releases the responses.
+//!
+//! Entries are applied in log order, one at a time. A large command can span several iterations, and a cache
+//! miss pauses the queue until the data is loaded. Responses are held back until the version that contains
+//! their effect is published. The commands themselves are implemented in [`crate::apply`].
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use raft::{ConfChange, Entry, EntryKind, LogIndex};
+use raft::{ConfChange, Entry, EntryKind, LogIndex, Raft};
 
-use super::{Coming, Fatal, Replica};
+use super::cache_miss::CacheLoader;
+use super::cluster::conf_change::ActiveConf;
+use super::view::Outpost;
+use super::{Fatal, Replica, WritableStore, tokens};
 use crate::apply::{Answer, Applying};
 use crate::auth::AuthAnswer;
 use crate::command::RequestId;
 use crate::membership::change::Proposed;
-use crate::mvcc::index::Root;
-use crate::mvcc::published::Published;
+use crate::mvcc::Cold;
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
-use crate::mvcc::store::State;
+use crate::request::AlarmKind;
 use crate::response::Response;
 use crate::seeded::{self, Bug};
 use crate::wal::EntryId;
 
-/// Entries of a replay that are applied before their version is published: each may have a page of its own until then.
-const REPLAY_BATCH: u64 = 1 << 17;
+/// Maximum number of entries that WAL replay applies between two publications. Each may keep an extra page in
+/// memory until then.
+const REPLAY_BATCH_ENTRIES: u64 = 1 << 17;
 
-/// Committed and not applied.
-#[derive(Debug, Default)]
+/// The committed entries that wait to be applied, and the results that wait to be published.
+#[derive(Debug)]
 pub struct ApplyQueue {
     entries: VecDeque<Entry>,
-    /// The command under way, of the entry in front.
+    /// The partly applied command of the first entry.
     current: Option<Applying>,
-    /// It waits for something cold.
-    cold: bool,
-    /// Answers of commands that are applied and not published.
-    answers: Vec<(RequestId, Answer)>,
-    /// The last entry applied, published or not.
+    /// Whether applying waits for a load after a cache miss.
+    blocked: bool,
+    /// The results of the commands that are applied but not yet published.
+    results: Vec<(RequestId, Answer)>,
+    /// The last entry applied, whether or not it is published.
     applied: EntryId,
-    /// The last entry whose effect is published.
     published: EntryId,
-    /// The last entry that the log had at the start.
+    /// The index of the last entry that was in the WAL at startup.
     replay_end: u64,
-    /// When something was applied last.
-    pub last_at: Option<Instant>,
+    /// When applied entries were last published.
+    published_at: Option<Instant>,
+    idle_timeout: Duration,
+}
+
+/// The result of working on the first entry of the queue.
+enum EntryProgress {
+    /// A configuration change or an empty entry was applied.
+    Applied,
+    /// A command was applied, and its result was queued.
+    AppliedCommand,
+    /// The budget ran out in the middle of the command.
+    OutOfBudget,
+    Missed(Cold),
 }
 
 impl ApplyQueue {
-    /// Nothing to do; the store holds the effects of all entries up to `applied`, and the log ends at `replay_end`.
-    pub fn new(applied: EntryId, replay_end: u64) -> ApplyQueue {
-        ApplyQueue { applied, published: applied, replay_end, ..ApplyQueue::default() }
+    /// Creates an empty queue for a store that contains the entries up to `applied` and a WAL that ends at
+    /// `replay_end`.
+    pub fn new(applied: EntryId, replay_end: u64, idle_timeout: Duration) -> ApplyQueue {
+        ApplyQueue {
+            entries: VecDeque::new(),
+            current: None,
+            blocked: false,
+            results: Vec::new(),
+            applied,
+            published: applied,
+            replay_end,
+            published_at: None,
+            idle_timeout,
+        }
     }
 
-    /// Adds committed entries.
+    /// Appends newly committed entries.
     pub fn extend(&mut self, entries: Vec<Entry>) {
         self.entries.extend(entries);
     }
 
-    /// Something was brought in: try again.
-    pub fn warmed(&mut self) {
-        self.cold = false;
+    /// Lets applying continue after a load has completed.
+    pub fn on_loaded(&mut self) {
+        self.blocked = false;
     }
 
-    /// The last entry whose effect readers see.
+    /// Returns the last entry whose effect is visible to readers.
     pub fn published(&self) -> EntryId {
         self.published
     }
 
-    /// No command is half applied and all that is applied is published.
-    pub fn is_settled(&self) -> bool {
+    /// Returns whether no command is partly applied and every applied entry is published.
+    pub fn is_fully_published(&self) -> bool {
         self.current.is_none() && self.applied == self.published
     }
 
-    /// Whether there is anything left to apply now.
+    /// Returns whether an entry is ready to be applied.
     pub fn has_work(&self) -> bool {
-        !self.entries.is_empty() && !self.cold
-    }
-}
-
-impl Replica {
-    /// Applies what is committed until the turn's budget is used up, and publishes it.
-    pub(super) fn apply(&mut self, now: Instant) -> Result<(), Fatal> {
-        let mut budget = self.config.apply_slice;
-        while self.applies_on() && budget.0 > 0 {
-            let was_begun = self.applies.current.is_some();
-            if !self.apply_front(now, &mut budget)? {
-                break;
-            }
-            if was_begun && self.applies.current.is_none() && !self.replays_on() {
-                // An earlier turn's. If each ended inside of the next one, none would have an answer.
-                self.publish(now)?;
-            }
-        }
-        if self.applies.current.is_none()
-            && self.applies.applied != self.applies.published
-            && !self.replays_on()
-        {
-            self.publish(now)?;
-        }
-        Ok(())
+        !self.entries.is_empty() && !self.blocked
     }
 
-    /// Whether more of what the log had at the start comes next. Nobody reads yet, and every publication would have the same
-    /// pages copied once more.
-    fn replays_on(&self) -> bool {
-        let ApplyQueue { entries, applied, published, replay_end, .. } = &self.applies;
-        let has_more = applied.index < *replay_end && !entries.is_empty();
-        has_more && applied.index - published.index < REPLAY_BATCH && !self.is_history_behind()
+    /// Returns whether entries have been applied since startup, but none within the idle timeout.
+    pub fn is_idle(&self, now: Instant) -> bool {
+        self.published_at.is_some_and(|at| now.duration_since(at) >= self.idle_timeout)
     }
 
-    /// Whether there is something to apply, and room for what it writes: an entry may make much more history than it is long, for a
-    /// put that keeps its value. A transaction goes on to its end.
-    fn applies_on(&self) -> bool {
-        self.applies.has_work() && (self.applies.current.is_some() || !self.is_history_behind())
+    /// Returns whether the next entry is part of WAL replay and fits in the current replay batch.
+    fn is_within_replay_batch(&self) -> bool {
+        self.applied.index < self.replay_end
+            && !self.entries.is_empty()
+            && self.applied.index - self.published.index < REPLAY_BATCH_ENTRIES
     }
 
-    /// Whether a turn left something behind: because its budget was used up, or leases to revoke, or because a client was
-    /// served after the work was drained and found something cold.
-    pub fn has_more(&self) -> bool {
-        if self.transfers.is_installing() {
-            // All else waits until this member is opened again.
-            return !self.events.is_empty();
-        }
-        let waits = !self.events.is_empty()
-            || self.has_due_leases()
-            || self.renewals.has_work()
-            || self.transfers.has_work();
-        waits || self.applies_on() || self.has_upkeep() || self.comparing.has_work() || self.has_reads()
-    }
-
-    /// Whether [`Replica::poll_work`] has a cold read to begin.
-    fn has_reads(&self) -> bool {
-        let waits = self.store.history().has_reads() || self.loader.has_loads(self.store.pages());
-        waits && !self.transfers.is_installing()
-    }
-
-    /// Goes on with the entry in front; false if it must wait.
-    fn apply_front(&mut self, now: Instant, budget: &mut Budget) -> Result<bool, Fatal> {
-        let entry = self.applies.entries.front().expect("there is work");
+    /// Starts or continues applying the first entry.
+    fn apply_first(
+        &mut self,
+        budget: &mut Budget,
+        store: &mut WritableStore,
+        active_conf: &mut ActiveConf,
+        raft: &mut Raft,
+    ) -> Result<EntryProgress, Fatal> {
+        let entry = self.entries.front().expect("the apply queue is not empty");
         let id = EntryId { index: entry.index.0, term: entry.term.0 };
-        assert_eq!(id.index, self.applies.applied.index + 1, "entries are applied in order");
+        assert_eq!(id.index, self.applied.index + 1, "entries must be applied in log order");
+        let mut progress = EntryProgress::Applied;
         match entry.kind {
             EntryKind::ConfChange => {
-                let change = ConfChange::decode(&entry.data);
-                let change = change.map_err(|_| undecodable(id.index))?;
+                let change = ConfChange::decode(&entry.data).map_err(|_| undecodable(id.index))?;
                 let proposed = Proposed::decode(&change).ok_or_else(|| undecodable(id.index))?;
-                match self.configure(id.index, &change, &proposed) {
-                    Ok(answer) => {
-                        let waits = proposed.request.map(|request| (request, answer));
-                        self.applies.answers.extend(waits);
-                    }
-                    Err(cold) => {
-                        self.applies.cold = self.want(&cold)? != Coming::Now;
-                        return Ok(true);
-                    }
+                match active_conf.apply(id.index, &change, &proposed, store, raft) {
+                    Ok(result) => self.results.extend(proposed.request.map(|request| (request, result))),
+                    Err(miss) => return Ok(EntryProgress::Missed(miss)),
                 }
             }
             EntryKind::Normal if entry.data.is_empty() => {}
             EntryKind::Normal => {
-                if self.applies.current.is_none() {
-                    let begun = Applying::new(entry.data.clone());
-                    self.applies.current = Some(begun.map_err(|_| undecodable(id.index))?);
+                if self.current.is_none() {
+                    self.current =
+                        Some(Applying::new(entry.data.clone()).map_err(|_| undecodable(id.index))?);
                 }
-                let current = self.applies.current.as_mut().expect("just begun");
-                match current.advance(&mut self.store, budget) {
-                    Ok(Progress::Done(answer)) if seeded::is(Bug::AnswerBeforePublish) => {
-                        let id = current.id();
-                        self.applies.current = None;
-                        self.deliver(now, id, answer);
-                    }
-                    Ok(Progress::Done(mut answer)) => {
-                        if let Ok(Response::Auth { answer: AuthAnswer::Token(token, _), .. }) = &mut answer {
-                            // So that who sees it elsewhere knows which entry to wait for.
+                let current = self.current.as_mut().expect("the command was just decoded");
+                match current.advance(store, budget) {
+                    Ok(Progress::Done(mut result)) => {
+                        if let Ok(Response::Auth { answer: AuthAnswer::Token(token, _), .. }) = &mut result
+                            && !seeded::is(Bug::AnswerBeforePublish)
+                        {
+                            // The suffix lets a member that is behind know which entry it has to wait for.
                             *token += &format!(".{}", id.index);
                         }
-                        self.applies.answers.push((current.id(), answer));
-                        self.applies.current = None;
+                        self.results.push((current.id(), result));
+                        self.current = None;
+                        progress = EntryProgress::AppliedCommand;
                     }
-                    Ok(Progress::More) => return Ok(false),
-                    Err(cold) => {
-                        self.applies.cold = self.want(&cold)? != Coming::Now;
-                        return Ok(true);
-                    }
+                    Ok(Progress::More) => return Ok(EntryProgress::OutOfBudget),
+                    Err(miss) => return Ok(EntryProgress::Missed(miss)),
                 }
             }
         }
-        self.applies.entries.pop_front();
-        self.applies.applied = id;
-        Ok(true)
+        self.entries.pop_front();
+        self.applied = id;
+        Ok(progress)
     }
 
-    /// Makes the version being built visible; false if something is cold.
-    pub(super) fn show(&mut self) -> Result<bool, Fatal> {
+    /// Requests the data behind `miss`, and pauses applying until it is loaded.
+    fn wait_for(
+        &mut self,
+        miss: &Cold,
+        store: &mut WritableStore,
+        loader: &mut CacheLoader,
+    ) -> Result<(), Fatal> {
+        self.blocked = loader.request_load(store, miss)?.is_loading();
+        Ok(())
+    }
+
+    /// Records that all applied entries are published, and returns their results.
+    fn on_published(&mut self, now: Instant) -> Vec<(RequestId, Answer)> {
+        self.published = self.applied;
+        self.published_at = Some(now);
+        std::mem::take(&mut self.results)
+    }
+}
+
+impl Replica {
+    /// Applies committed entries until the iteration's budget is used up, and publishes the result.
+    pub(super) fn apply(&mut self, now: Instant) -> Result<(), Fatal> {
+        let mut budget = self.config.apply_slice;
+        while self.can_apply() && budget.0 > 0 {
+            let was_partly_applied = self.applies.current.is_some();
+            let Replica { applies, store, cluster, raft, loader, .. } = self;
+            match applies.apply_first(&mut budget, store, &mut cluster.active_conf, raft)? {
+                EntryProgress::Applied => {}
+                EntryProgress::AppliedCommand if seeded::is(Bug::AnswerBeforePublish) => {
+                    let (id, result) = applies.results.pop().expect("an applied command has a result");
+                    self.deliver(now, id, result);
+                }
+                EntryProgress::AppliedCommand => {}
+                EntryProgress::OutOfBudget => break,
+                EntryProgress::Missed(miss) => applies.wait_for(&miss, store, loader)?,
+            }
+            if was_partly_applied && self.applies.current.is_none() && !self.defers_publishing() {
+                // A command from an earlier iteration has finished. Publish now: if every iteration ended in
+                // the middle of the next command, no response would ever be released.
+                self.publish_applied(now)?;
+            }
+        }
+        if self.applies.current.is_none() && !self.applies.is_fully_published() && !self.defers_publishing() {
+            self.publish_applied(now)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether to postpone publishing because WAL replay continues. There are no readers yet, and
+    /// each publication would cause the same pages to be copied again.
+    fn defers_publishing(&self) -> bool {
+        self.applies.is_within_replay_batch() && !self.is_history_behind()
+    }
+
+    /// Returns whether an entry is ready and the history can take what it writes. A small entry can write
+    /// much history, for example a put that keeps the existing value. A command that has begun always
+    /// continues.
+    pub(super) fn can_apply(&self) -> bool {
+        self.applies.has_work() && (self.applies.current.is_some() || !self.is_history_behind())
+    }
+
+    /// Publishes the version of the store that is being built. Returns false if that hit a cache miss.
+    pub(super) fn publish_version(&mut self) -> Result<bool, Fatal> {
         let (root, state) = match self.store.publish() {
             Ok(published) => published,
-            Err(cold) => {
-                self.applies.cold = self.want(&cold)? != Coming::Now;
+            Err(miss) => {
+                self.applies.wait_for(&miss, &mut self.store, &mut self.loader)?;
                 return Ok(false);
             }
         };
         if root.height > 0 {
-            self.publish_pages(root, state);
+            self.views.publish(&mut self.store, root, state);
         }
         Ok(true)
     }
 
-    /// The same version in the page memory.
-    pub(super) fn publish_pages(&mut self, root: Root, state: State) {
-        self.outposts.tell(self.store.history_mut());
-        let next_seq = self.store.history().next_seq();
-        self.store.pages_mut().publish(root.page, Published { root, state, next_seq }.tag());
-    }
-
-    /// Makes what is applied visible and lets its answers go.
-    fn publish(&mut self, now: Instant) -> Result<(), Fatal> {
-        if !self.show()? {
+    /// Publishes the applied entries and releases their responses.
+    fn publish_applied(&mut self, now: Instant) -> Result<(), Fatal> {
+        if !self.publish_version()? {
             return Ok(());
         }
-        for (before, revision) in self.store.take_compactions() {
-            self.hashing.push(before, revision);
+        for (previous, revision) in self.store.take_compactions() {
+            self.maintenance.hasher.on_compaction(previous, revision);
         }
-        self.applies.published = self.applies.applied;
-        self.applies.last_at = Some(now);
-        self.raft.applied(LogIndex(self.applies.applied.index));
+        let results = self.applies.on_published(now);
+        let published = self.applies.published();
+        self.raft.applied(LogIndex(published.index));
         if self.raft.conf_state().members().count() == 1 {
-            // Nobody will ask for these entries again; after a crash they are read from the log.
-            self.raft.compact(LogIndex(self.applies.applied.index));
+            // No peer needs these entries, and after a crash they are read from the WAL.
+            self.raft.compact(LogIndex(published.index));
         }
-        for (id, answer) in std::mem::take(&mut self.applies.answers) {
-            self.deliver(now, id, answer);
+        for (id, result) in results {
+            self.deliver(now, id, result);
         }
-        self.find_lost_proposals(self.applies.applied.term);
-        self.note_removal();
+        self.handle_lost_proposals(published.term);
+        if self.store.roster().is_removed(self.config.member) {
+            self.cluster.local_member.mark_removed();
+        }
         Ok(())
     }
 
-    /// What a command did is to be seen now.
-    fn deliver(&mut self, now: Instant, id: RequestId, answer: Answer) {
-        if let Ok(done) = &answer {
-            self.note_leases(now, done);
-            self.note_tokens(now, done);
-            self.note_alarms(done);
+    /// Updates the in-memory state that depends on a published command, and responds to the command's caller.
+    fn deliver(&mut self, now: Instant, id: RequestId, result: Answer) {
+        if let Ok(response) = &result {
+            self.leases.on_applied(now, response, &mut self.events);
+            tokens::on_applied(&mut self.tokens, now, response);
+            if matches!(response, Response::Alarm { .. }) && !self.store.has_alarm(AlarmKind::NoSpace) {
+                self.maintenance.quota.on_alarm_disarmed();
+            }
         }
-        if self.answer(id, answer) {
-            self.proposals.passages.forget_before(id);
+        if self.complete_proposal(id, result) {
+            self.proposals.discard_timings_before(id);
         }
+    }
+
+    /// Creates a read view for a frontend thread. The view can be read at once.
+    ///
+    /// Returns `None` while applied entries are unpublished or publishing waits for a load. The driver should
+    /// then try again after the next iteration.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal::Damaged`] if publishing finds corrupt data.
+    pub fn add_outpost(&mut self) -> Result<Option<Outpost>, Fatal> {
+        if !self.applies.is_fully_published() || !self.publish_version()? {
+            return Ok(None);
+        }
+        let view = self.views.add(self.store.pages().reader());
+        // The view must know whether authentication is enabled before it serves any client.
+        self.views.set_status(self.standing());
+        let published = self.publish_version()?;
+        assert!(published, "publishing the same version again cannot miss the cache");
+        Ok(Some(view))
     }
 }
 
 fn undecodable(index: u64) -> Fatal {
     Fatal::Damaged(format!(
-        "log entry {index} is committed and not decodable: it is damaged, or a newer version of kontiki wrote it"
+        "cannot decode committed Raft entry {index}: it is corrupt, or a newer version of kontiki wrote it"
     ))
 }

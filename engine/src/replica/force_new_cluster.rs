@@ -1,11 +1,12 @@
-//! One member of a cluster that is lost becomes a cluster of its own, with all its data: etcd's `--force-new-cluster`.
+//! Turns one surviving member into a single-member cluster with all its data: etcd's `--force-new-cluster`.
 //!
-//! Before the member serves, its replica runs once with nobody but this file around it, which says yes in the name of
-//! everybody else: yes to its election, yes to what it appends. So all of its log is committed, also what never was, and
-//! it can remove the others one by one, by entries like any other. What is left is a directory that opens like that of a
-//! single member.
+//! Before the member serves, this module runs its replica offline and responds on behalf of all peers. It
+//! grants every vote and acknowledges every append. The member's whole log is therefore committed, including
+//! entries that the old cluster never committed. The member then removes its peers one by one, with ordinary
+//! configuration changes. The resulting data directory is that of a normal single member.
 //!
-//! The others must never run again with their data: they and this member would be two clusters with one id.
+//! The other members must never be started with their old data again. They and this member would form two
+//! clusters with the same ID.
 
 use std::time::{Duration, Instant};
 
@@ -19,104 +20,108 @@ use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::pager;
 
-/// Time in which it must be done; none of it is waited for, because time is only told to the replica.
-const TIME_MAX: Duration = Duration::from_secs(60);
+/// The limit on simulated time. The replica's clock is advanced artificially, so this time is never waited
+/// for.
+const SIMULATED_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Turns without time going on, at most: a replica that asks for ever is our own mistake.
-const TURNS_MAX: u64 = 10_000_000;
+/// Maximum number of iterations for one step of the procedure. Exceeding it indicates a bug in the replica.
+const ITERATIONS_MAX: u64 = 10_000_000;
 
-/// Why a member cannot go on alone.
-#[derive(Debug)]
+/// The reason why a new cluster could not be forced.
+#[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its directory cannot be opened.
+    /// The data directory cannot be opened.
+    #[error("{0}")]
     Open(open::Error),
-    /// Its disk failed.
+    /// A disk operation failed, or stored data is corrupt.
+    #[error("{0}")]
     Fatal(Fatal),
-    /// It does not begin to lead.
+    /// The member did not become the leader, for the given reason.
+    #[error("cannot force a new cluster from this member: {0}. Use the data directory of another member")]
     CannotLead(&'static str),
-    /// A member cannot be removed.
+    /// The member with this ID could not be removed.
+    #[error("cannot force a new cluster: removing member {0:x} failed: {1}")]
     Refused(u64, ApiError),
 }
 
-impl std::fmt::Display for Error {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Error::Open(error) => error.fmt(f),
-            Error::Fatal(fatal) => fatal.fmt(f),
-            Error::CannotLead(why) => write!(f, "this member cannot lead a cluster of its own: {why}"),
-            Error::Refused(id, error) => write!(f, "member {id:x} cannot be removed: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
-
-/// Makes the member of a directory the only one of its cluster. Says who was removed.
+/// Makes the member on `disk` the only member of its cluster, and returns the IDs of the removed members.
 ///
-/// Blocks for as long as the disk takes; an end in between is taken up by the next call.
+/// `nonce` is a random number, as for [`open()`]. The call blocks on the disk. If it is interrupted, calling
+/// it again completes the work.
+///
+/// # Errors
+///
+/// Returns an error if the directory cannot be opened or written, or if the member cannot become the leader
+/// because it is not a voter or has lost acknowledged entries.
 pub fn make_alone(config: Config, disk: &mut dyn Disk, nonce: u64, now: Instant) -> Result<Vec<u64>, Error> {
     let config = Config { strict_reconfig: false, ..config };
-    let own = config.member;
+    let local_id = config.member;
     let Opened { replica, .. } = open(config, disk, None, nonce, now).map_err(Error::Open)?;
-    let mut run = Run { replica, disk, now, answer: None };
-    let deadline = now + TIME_MAX;
-    run.until(deadline, |replica| replica.raft().is_leader())?;
+    let mut driver = OfflineDriver { replica, disk, now, outcome: None };
+    let deadline = now + SIMULATED_TIMEOUT;
+    driver.run_until(deadline, |replica| replica.raft().is_leader())?;
     let mut removed = Vec::new();
     loop {
-        let other = run.replica.raft().conf_state().members().find(|member| member.0 != own);
+        let other = driver.replica.raft().conf_state().members().find(|member| member.0 != local_id);
         let Some(MemberId(other)) = other else { break };
         let call = CallId(removed.len() as u64);
-        run.replica
-            .change_member(run.now, call, MemberChange::Remove(other))
+        driver
+            .replica
+            .change_member(driver.now, call, MemberChange::Remove(other))
             .map_err(|error| Error::Refused(other, error))?;
-        run.until(deadline, |_| false)?;
-        run.answer.take().unwrap_or(Err(ApiError::Timeout)).map_err(|error| Error::Refused(other, error))?;
+        driver.run_until(deadline, |_| false)?;
+        driver
+            .outcome
+            .take()
+            .unwrap_or(Err(ApiError::Timeout))
+            .map_err(|error| Error::Refused(other, error))?;
         removed.push(other);
     }
-    run.replica.stop();
-    run.until(deadline, Replica::is_stopped)?;
+    driver.replica.stop();
+    driver.run_until(deadline, Replica::is_stopped)?;
     Ok(removed)
 }
 
-/// A replica in a world without time and without others.
-struct Run<'a> {
+/// Drives a replica with blocking disk operations, a simulated clock and simulated peers.
+struct OfflineDriver<'a> {
     replica: Replica,
     disk: &'a mut dyn Disk,
     now: Instant,
-    /// What became of the change that was asked for.
-    answer: Option<Result<(), ApiError>>,
+    /// The outcome of the last proposal, once it is known.
+    outcome: Option<Result<(), ApiError>>,
 }
 
-impl Run<'_> {
-    /// Goes on until `done`, or until there is an answer.
-    fn until(&mut self, deadline: Instant, done: impl Fn(&Replica) -> bool) -> Result<(), Error> {
-        for _ in 0..TURNS_MAX {
-            let moved = self.turn().map_err(Error::Fatal)?;
-            if self.answer.is_some() || done(&self.replica) {
+impl OfflineDriver<'_> {
+    /// Runs the replica until `done` returns true or a proposal has completed.
+    fn run_until(&mut self, deadline: Instant, done: impl Fn(&Replica) -> bool) -> Result<(), Error> {
+        for _ in 0..ITERATIONS_MAX {
+            let made_progress = self.run_once().map_err(Error::Fatal)?;
+            if self.outcome.is_some() || done(&self.replica) {
                 return Ok(());
             }
-            if moved {
+            if made_progress {
                 continue;
             }
             self.now = self.replica.handle_timeout(self.now).max(self.now + Duration::from_millis(1));
             if self.now > deadline {
-                let recovers = self.replica.raft().is_recovering();
-                return Err(Error::CannotLead(match recovers {
-                    true => "its log lost entries that it had promised to keep",
-                    false => "it has no vote",
+                let is_recovering = self.replica.raft().is_recovering();
+                return Err(Error::CannotLead(match is_recovering {
+                    true => "its WAL has lost entries that it had acknowledged",
+                    false => "it is not a voter",
                 }));
             }
         }
-        panic!("{TURNS_MAX} turns and no end")
+        panic!("the replica was still busy after {ITERATIONS_MAX} iterations")
     }
 
-    /// One turn, with everything it asks for done at once. False if nothing moves before time does.
-    fn turn(&mut self) -> Result<bool, Fatal> {
+    /// Runs one iteration and performs all the work that it produces. Returns false if nothing more can
+    /// happen until time advances.
+    fn run_once(&mut self) -> Result<bool, Fatal> {
         let replica = &mut self.replica;
         replica.turn(self.now)?;
-        let mut moved = replica.has_more();
+        let mut made_progress = replica.has_more();
         while let Some(work) = replica.poll_work() {
-            moved = true;
+            made_progress = true;
             match work {
                 Work::Disk(token, op) => {
                     let outcome = self.disk.run(op);
@@ -135,22 +140,24 @@ impl Run<'_> {
             }
         }
         while let Some(message) = replica.poll_message() {
-            if let Some(answer) = agree(message) {
-                moved = true;
-                replica.step(self.now, Message::Raft(answer)).expect("answers are of who was asked");
+            if let Some(response) = simulate_agreement(message) {
+                made_progress = true;
+                replica
+                    .step(self.now, Message::Raft(response))
+                    .expect("Raft accepts a response to its own message");
             }
         }
         while let Some(event) = replica.poll_event() {
-            if let Event::Answer { answer, .. } = event {
-                self.answer = Some(answer.map(|_| ()));
+            if let Event::Answer { answer: result, .. } = event {
+                self.outcome = Some(result.map(|_| ()));
             }
         }
-        Ok(moved)
+        Ok(made_progress)
     }
 }
 
-/// What a member would say that agrees with everything.
-fn agree(message: Message) -> Option<raft::Message> {
+/// Returns the response of a peer that grants every vote and acknowledges every append.
+pub(super) fn simulate_agreement(message: Message) -> Option<raft::Message> {
     let Message::Raft(raft::Message { from, to, term, payload }) = message else { return None };
     let (commit, commit_term) = (raft::LogIndex(0), Term(0));
     let payload = match payload {
@@ -171,41 +178,41 @@ mod tests {
     use super::*;
     use crate::disk::mem::MemDisk;
     use crate::replica::open::find_voters;
+    use crate::replica::tests::fixtures::Clock;
     use crate::request::{Put, Write};
     use crate::types::Member;
     use crate::wal::recover::Voters;
 
-    fn config(founders: &[u64]) -> Config {
+    fn config(member_ids: &[u64]) -> Config {
         let mut config = Config::new(0xc1, 1, 7);
-        config.founders = founders
+        config.founders = member_ids
             .iter()
             .map(|id| Member { id: *id, name: format!("m{id}"), ..Member::default() })
             .collect();
         config
     }
 
-    /// A directory of member 1 of three, with one put, as it is after the process was killed.
-    fn of_three(now: Instant) -> MemDisk {
+    /// Returns the disk of member 1 of three after one put, as if the process had been killed.
+    fn member_of_three(now: Instant) -> MemDisk {
         let mut disk = MemDisk::new();
         let Opened { replica, .. } = open(config(&[1, 2, 3]), &mut disk, None, 1 << 40, now).unwrap();
-        let mut run = Run { replica, disk: &mut disk, now, answer: None };
-        let deadline = now + TIME_MAX;
-        run.until(deadline, |replica| replica.raft().is_leader()).unwrap();
+        let mut driver = OfflineDriver { replica, disk: &mut disk, now, outcome: None };
+        let deadline = now + SIMULATED_TIMEOUT;
+        driver.run_until(deadline, |replica| replica.raft().is_leader()).unwrap();
         let write = Write::Put(Put { key: b"a", value: b"b", ..Put::default() });
-        run.replica.propose(run.now, CallId(1), &write, 2).unwrap();
-        run.until(deadline, |_| false).unwrap();
-        assert_eq!(run.answer, Some(Ok(())));
-        drop(run);
+        driver.replica.propose(driver.now, CallId(1), &write, 2).unwrap();
+        driver.run_until(deadline, |_| false).unwrap();
+        assert_eq!(driver.outcome, Some(Ok(())));
+        drop(driver);
         disk
     }
 
     #[test]
-    #[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
-    fn one_of_three_goes_on_alone_with_its_data() {
-        let now = Instant::now();
-        let mut disk = of_three(now);
+    fn forced_cluster_has_one_member_and_keeps_its_data() {
+        let now = Clock::new().at(0);
+        let mut disk = member_of_three(now);
         assert_eq!(make_alone(config(&[1, 2, 3]), &mut disk, 1 << 41, now).unwrap(), [2, 3]);
-        // Once more changes nothing.
+        // A second call changes nothing.
         assert_eq!(make_alone(config(&[1, 2, 3]), &mut disk, 1 << 42, now).unwrap(), [0; 0]);
 
         let Opened { replica, .. } = open(config(&[1, 2, 3]), &mut disk, None, 1 << 43, now).unwrap();
@@ -216,10 +223,9 @@ mod tests {
     }
 
     #[test]
-    #[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
-    fn a_tool_knows_whether_others_vote() {
-        let now = Instant::now();
-        let mut disk = of_three(now);
+    fn find_voters_reports_a_single_voter_after_forcing_a_new_cluster() {
+        let now = Clock::new().at(0);
+        let mut disk = member_of_three(now);
         assert_eq!(find_voters(&config(&[1, 2, 3]), &mut disk), Ok(Voters::Group));
         make_alone(config(&[1, 2, 3]), &mut disk, 1 << 41, now).unwrap();
         assert_eq!(find_voters(&config(&[1, 2, 3]), &mut disk), Ok(Voters::Single));

@@ -1,139 +1,152 @@
-//! What members tell each other. Delivery may lose, repeat, delay and reorder; nothing here relies on more.
+//! The messages that replicas exchange, and the queue of outgoing ones.
 //!
-//! The encoding is the transport's business, and so is to tell a member of another cluster from one of ours.
+//! The transport may lose, duplicate, delay and reorder messages, and the replica tolerates all of that. The
+//! transport is responsible for encoding messages and for rejecting members of other clusters.
 
-use std::time::Instant;
+use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft::{ConfChange, MemberId, StepError, Term};
+use raft::{ConfChange, Raft, Term};
 
-use super::Replica;
 use crate::error::ApiError;
 use crate::mvcc::hash::KvHash;
 use crate::types::{LeaseId, Revision, Seq};
 
-/// A message between two replicas.
+/// A message from one replica to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Consensus, writes that clients of a follower wrote, and the rounds of reads.
+    /// A Raft message. This includes forwarded proposals and read index requests.
     Raft(raft::Message),
-    /// About a lease, of which the leader alone knows how long it has left.
+    /// A lease request to the leader, which alone knows the remaining TTLs, or the leader's response.
     Lease {
-        /// The sender.
+        /// The member ID of the sender.
         from: u64,
-        /// The receiver.
+        /// The member ID of the recipient.
         to: u64,
-        /// The asker's number of the question.
+        /// The ID that the requesting member chose. The response repeats it.
         number: u64,
-        /// What.
+        /// The request or response.
         body: LeaseBody,
     },
-    /// About the members themselves.
+    /// A message about cluster membership.
     Member {
-        /// The sender.
+        /// The member ID of the sender.
         from: u64,
-        /// The receiver.
+        /// The member ID of the recipient.
         to: u64,
-        /// What.
+        /// The content of the message.
         body: MemberBody,
     },
-    /// About the hash of what a member stores.
+    /// A request or response of the corruption check.
     Hash {
-        /// The sender.
+        /// The member ID of the sender.
         from: u64,
-        /// The receiver.
+        /// The member ID of the recipient.
         to: u64,
-        /// The asker's number of the question.
+        /// The ID that the requesting member chose. An odd ID requests the hash of a compaction, and an even
+        /// ID the hash of a revision. The response repeats it.
         number: u64,
-        /// What.
+        /// The request or response.
         body: HashBody,
     },
-    /// The leader's state, for a member whose log is too far behind.
+    /// Part of the transfer of a Raft snapshot to a member that is too far behind to catch up from the log.
     Transfer {
-        /// The sender.
+        /// The member ID of the sender.
         from: u64,
-        /// The receiver.
+        /// The member ID of the recipient.
         to: u64,
-        /// The leader's number of the transfer.
+        /// The ID that the leader chose for the transfer.
         number: u64,
-        /// What.
+        /// A chunk or an acknowledgement.
         body: TransferBody,
     },
 }
 
-/// What a message of a transfer says.
+/// The content of a snapshot transfer message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransferBody {
-    /// Part of the state.
+    /// One chunk of the snapshot, from the leader.
     Piece {
-        /// What raft is to be told when all has arrived.
+        /// Raft's snapshot message, which the recipient passes to its Raft once it has every chunk.
         meta: raft::Message,
-        /// An encoded [`Piece`](crate::snapshot::transfer::Piece).
+        /// An encoded [`SnapshotChunk`](crate::snapshot::transfer::SnapshotChunk).
         bytes: Bytes,
     },
-    /// Everything before this record has arrived; 0: not even the head.
+    /// Acknowledges the header and all records before this sequence number. Zero means that the recipient
+    /// does not have the header.
     Taken(Seq),
 }
 
-/// What a message about members says.
+/// The content of a membership message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberBody {
-    /// "Propose this change for me", to the leader. Answered only if it is refused.
+    /// Forwards a membership change to the leader. The leader responds only if it rejects the change.
     Change {
-        /// Of the leader that is asked; no other one takes it.
+        /// The term of the intended leader. A leader of any other term ignores the message.
         term: Term,
-        /// The asker's number of it, which no other of its requests ever has.
+        /// The request ID, which the sender never uses for another request.
         number: u64,
-        /// What, with names and URLs as its context.
+        /// The change, with names and URLs encoded in its context.
         change: ConfChange,
     },
-    /// The leader does not propose a change.
+    /// Reports that the leader will not propose a forwarded change.
+    ///
+    /// With request ID zero and [`ApiError::NoSpace`], it instead reports to the leader that the sender's
+    /// disk is full.
     Refused {
-        /// Which.
+        /// The request ID of the change.
         number: u64,
-        /// What the client is told.
+        /// The error to return to the client.
         error: ApiError,
     },
-    /// "Do I still belong to the cluster?" Answered only if not.
+    /// Checks whether the sender is still a member. The recipient responds only if it is not.
     Question,
-    /// "You were removed", to whoever was and says anything.
+    /// Informs the recipient that it has been removed. It is the response to any message from a removed
+    /// member.
     Removed,
 }
 
-/// What a message about a hash says.
+impl MemberBody {
+    /// Reports to the leader that the sender's disk is full. No request has ID zero, so older versions ignore
+    /// it.
+    pub(super) const DISK_FULL: MemberBody = MemberBody::Refused { number: 0, error: ApiError::NoSpace };
+}
+
+/// The content of a corruption check message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HashBody {
-    /// "What is your hash at this revision?" Answered when there is one.
+    /// Requests the recipient's hash at this revision. The recipient responds once it has computed the hash.
     Question(Revision),
-    /// This; `None` if the revision is compacted.
+    /// The requested hash, or `None` if the revision has been compacted.
     Answer(Option<KvHash>),
 }
 
-/// What a message about a lease says.
+/// The content of a lease message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseBody {
-    /// "How long has it left?" The leader answers when it knows.
+    /// Requests the TTLs of a lease from the leader.
     Question {
-        /// Which.
+        /// The ID of the lease.
         id: LeaseId,
-        /// And give it all its time again.
+        /// Whether to renew the lease first.
         renew: bool,
     },
-    /// Its times; none if there is no such lease.
+    /// The TTLs of the lease, or `None` if the lease does not exist.
     Answer(Option<LeaseTimes>),
 }
 
-/// Times of a lease, in seconds.
+/// The granted and remaining TTL of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTimes {
-    /// It was granted so many.
+    /// The TTL with which the lease was granted, in seconds.
     pub granted: i64,
-    /// It has so many left; 0 or less if it ran out and is not revoked yet.
+    /// The remaining TTL in seconds. It is zero or negative for a lease that has expired and is not revoked
+    /// yet.
     pub left: i64,
 }
 
 impl Message {
-    /// Who sent it.
+    /// Returns the member ID of the sender.
     pub fn from(&self) -> u64 {
         match self {
             Message::Raft(message) => message.from.0,
@@ -144,7 +157,7 @@ impl Message {
         }
     }
 
-    /// Whom it is for.
+    /// Returns the member ID of the recipient.
     pub fn to(&self) -> u64 {
         match self {
             Message::Raft(message) => message.to.0,
@@ -155,7 +168,7 @@ impl Message {
         }
     }
 
-    /// Whether only a leader says so.
+    /// Returns whether this kind of message is sent only by a leader.
     pub(super) fn is_from_leader(&self) -> bool {
         match self {
             Message::Raft(message) => {
@@ -166,7 +179,8 @@ impl Message {
         }
     }
 
-    /// How many entries it brings, if it is an append; one without any tells what is committed.
+    /// Returns the number of entries if this is a Raft append. An append without entries only updates the
+    /// commit index.
     pub fn appended(&self) -> Option<usize> {
         match self {
             Message::Raft(raft::Message { payload: raft::Payload::Append { entries, .. }, .. }) => {
@@ -176,7 +190,8 @@ impl Message {
         }
     }
 
-    /// Whether it may overtake others: small, and of no use when late.
+    /// Returns whether the transport should send this message ahead of bulk data. Urgent messages are small
+    /// and lose their value when they are late.
     pub fn is_urgent(&self) -> bool {
         match self {
             Message::Raft(message) => message.payload.is_urgent(),
@@ -186,91 +201,50 @@ impl Message {
     }
 }
 
-impl Replica {
-    /// A message of another member arrived.
-    ///
-    /// Errors are the sender's fault or the network's, and leave everything as it was. What comes from a member that was
-    /// removed is passed over, and it is told so.
-    pub fn step(&mut self, now: Instant, message: Message) -> Result<(), StepError> {
-        let (from, pause_max) = (message.from(), self.pause_max());
-        if self.is_from_removed(from) {
-            return Ok(());
-        }
-        self.changes.hear(now, from, pause_max);
-        self.belonging.hear(now, &message);
-        match message {
-            Message::Raft(message) => {
-                // A state comes in pieces, and a change of members with its names: no member says either like this.
-                let is_ours = match &message.payload {
-                    raft::Payload::Snapshot { .. } => false,
-                    raft::Payload::Propose { kind, .. } => *kind == raft::EntryKind::Normal,
-                    _ => true,
-                };
-                match is_ours {
-                    true if self.declines(&message) => Ok(()),
-                    true => self.raft.step(message),
-                    false => Err(StepError::Malformed),
-                }
-            }
-            Message::Member { from, to, body } => {
-                if to != self.config.member || from == to {
-                    return Err(StepError::Misdelivered);
-                }
-                self.on_member_message(now, from, body)
-            }
-            Message::Lease { from, to, number, body } => {
-                let is_peer = self.raft.conf_state().members().any(|member| member.0 == from);
-                if to != self.config.member || from == to || !is_peer {
-                    return Err(StepError::Misdelivered);
-                }
-                match body {
-                    LeaseBody::Question { id, renew } => self.on_lease_question(now, from, number, id, renew),
-                    LeaseBody::Answer(times) => self.on_lease_answer(number, times),
-                }
-                Ok(())
-            }
-            Message::Hash { from, to, number, body } => {
-                let is_peer = self.store.roster().get(from).is_some();
-                if to != self.config.member || from == to || !is_peer {
-                    return Err(StepError::Misdelivered);
-                }
-                self.on_hash_message(from, number, body);
-                Ok(())
-            }
-            Message::Transfer { from, to, number, body } => {
-                if to != self.config.member || from == to {
-                    return Err(StepError::Misdelivered);
-                }
-                match body {
-                    TransferBody::Piece { meta, bytes } => self.on_piece(from, number, meta, &bytes),
-                    TransferBody::Taken(next) => self.on_taken(now, from, number, next),
-                }
-                Ok(())
-            }
-        }
+/// The outgoing messages that do not come from Raft, in one queue per kind.
+#[derive(Debug, Default)]
+pub(super) struct Outbox {
+    local_id: u64,
+    lease: VecDeque<Message>,
+    membership: VecDeque<Message>,
+    hash: VecDeque<Message>,
+    snapshot: VecDeque<Message>,
+}
+
+impl Outbox {
+    pub fn new(local_id: u64) -> Outbox {
+        Outbox { local_id, ..Outbox::default() }
     }
 
-    /// Messages to another member are being lost: what it lacks is found out anew.
-    pub fn on_unreachable(&mut self, member: u64) {
-        self.raft.report_unreachable(MemberId(member));
+    pub fn send_lease(&mut self, to: u64, request_id: u64, body: LeaseBody) {
+        self.lease.push_back(Message::Lease { from: self.local_id, to, number: request_id, body });
     }
 
-    /// Another member made its connection to this one.
-    pub fn on_connected(&mut self, now: Instant, member: u64) {
-        self.changes.connect(member, Some(now));
+    pub fn send_membership(&mut self, to: u64, body: MemberBody) {
+        self.membership.push_back(Message::Member { from: self.local_id, to, body });
     }
 
-    /// Another member closed its connection: if it led, it is not waited for.
-    pub fn on_disconnected(&mut self, member: u64) {
-        self.changes.connect(member, None);
-        self.raft.suspect(MemberId(member));
+    pub fn send_hash(&mut self, to: u64, request_id: u64, body: HashBody) {
+        self.hash.push_back(Message::Hash { from: self.local_id, to, number: request_id, body });
     }
 
-    /// The next message for another member; drain it after every turn. Urgent ones come first.
-    pub fn poll_message(&mut self) -> Option<Message> {
-        let own = self.renewals.poll_message().or_else(|| self.changes.poll_message());
-        let urgent = own.or_else(|| self.raft.poll_message().map(Message::Raft));
-        let urgent = urgent.or_else(|| self.comparing.poll_message());
-        urgent.or_else(|| self.transfers.poll_message())
+    pub fn send_snapshot(&mut self, to: u64, transfer_id: u64, body: TransferBody) {
+        self.snapshot.push_back(Message::Transfer { from: self.local_id, to, number: transfer_id, body });
+    }
+
+    /// Queues a Raft message that the snapshot sender had to take out of Raft to reach the one behind it.
+    pub fn send_displaced(&mut self, message: raft::Message) {
+        self.snapshot.push_back(Message::Raft(message));
+    }
+
+    /// Returns the next message. Lease and membership messages come first, then Raft's, then hashes, then
+    /// snapshots.
+    pub fn poll(&mut self, raft: &mut Raft) -> Option<Message> {
+        self.lease
+            .pop_front()
+            .or_else(|| self.membership.pop_front())
+            .or_else(|| raft.poll_message().map(Message::Raft))
+            .or_else(|| self.hash.pop_front())
+            .or_else(|| self.snapshot.pop_front())
     }
 }

@@ -1,170 +1,263 @@
-//! Writes on their way to the log: admitted and encoded once, proposed as one batch a turn, here or by way of the
-//! leader, and answered when they are applied or their time is up.
+//! The path of a write from admission to the Raft log, and the table of writes that wait for a response.
 //!
-//! A write happens once. One that was lost on the way to the leader, or with a leader, cannot be told from one that is only
-//! late, until an entry of a later term is applied: terms only rise along the log, and a leader takes nothing that was sent
-//! in an earlier one, so what was proposed before and has not happened by then never will. It is proposed again, and
-//! its client notices a pause at most. (etcd lets it time out.) Whose time is up before that hears that the outcome is
-//! unknown. Without a leader the batch waits for one, and for a history that is behind; what waits there too long was never
-//! proposed.
+//! A write is encoded once, into a batch. Each iteration proposes the batch, or forwards it if another member
+//! is the leader. The batch waits while there is no leader or while the history is behind. A write gets its
+//! response when this member has applied it, or when its deadline passes.
+//!
+//! # Lost proposals
+//!
+//! A write must take effect at most once. A proposal that was lost on its way to the leader, or together with
+//! a leader, cannot at first be distinguished from one that is merely slow. That changes when an entry of a
+//! later term is applied. Terms never decrease along the log, and a leader does not accept proposals that
+//! were sent in an earlier term, so an older proposal that has not been applied by then never will be. The
+//! replica proposes it again, and the client notices only a delay. (etcd lets such a request time out.)
+//!
+//! If the deadline passes first, the client gets an error saying that the outcome is unknown. A write that
+//! times out before it was proposed gets a different error, because it is certain to have no effect.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
 use foldhash::HashMap;
-use raft::{EntryKind, ProposeError, Term};
+use raft::{EntryKind, LogPosition, ProposeError, Term};
 
-use super::write_timings::Passages;
-use super::{CallId, Event, Replica};
-use crate::apply::Answer;
+use super::write_timings::{BatchTimings, Passage};
+use super::{CallId, Caller, Event, InternalCall, Replica};
+use crate::apply::{Answer, quota};
 use crate::auth::By;
 use crate::command::{self, RequestId};
 use crate::error::ApiError;
-use crate::request::Write;
+use crate::membership::MemberChange;
+use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
 
-/// Bytes that etcd's internal request adds to the client's message when it decides whether it is too large: header,
-/// request id, and the field the message stands in.
-const PROPOSAL_OVERHEAD: usize = 20;
+/// Bytes that etcd's internal request adds to the client's message before etcd checks the size limit: the
+/// header, the request ID, and the field that holds the message.
+const PROPOSAL_OVERHEAD_BYTES: usize = 20;
 
-/// Admitted and not answered.
+/// A request and the data of its Raft entry.
+type EncodedRequest = (RequestId, Bytes);
+
+/// The writes that have been admitted and have no response yet.
 #[derive(Debug)]
 pub struct Proposals {
-    /// Requests of the current batch, encoded one behind the other.
+    /// The encoded requests that have not been proposed yet, back to back.
     batch: Vec<u8>,
-    /// Where each ends.
+    /// The end offset of each request in `batch`.
     ends: Vec<(usize, RequestId)>,
-    next: u64,
-    waiting: HashMap<RequestId, CallId>,
-    /// When their time is up, oldest first.
+    next_id: u64,
+    pending: HashMap<RequestId, Caller>,
+    /// Deadlines in ascending order. Completed requests are removed lazily.
     deadlines: VecDeque<(Instant, RequestId)>,
-    /// Proposed with others around who may take over, oldest first.
-    sent: VecDeque<Sent>,
-    /// Proposed in vain, ascending.
-    lost: Vec<(RequestId, Bytes)>,
-    /// When they passed the log.
-    pub passages: Passages,
-    /// Writes that were admitted and had no effect as far as their callers know.
-    pub failed: u64,
-    /// Something was proposed since the log was last polled.
-    pub were_made: bool,
+    /// Proposed batches, oldest first, kept in case the leader changes. A single member keeps none.
+    in_flight: VecDeque<ProposedBatch>,
+    /// Requests that are known to be lost and must be proposed again, in ascending order of ID.
+    lost: Vec<EncodedRequest>,
+    timings: BatchTimings,
+    failed_count: u64,
+    /// Whether anything has been proposed since the WAL last had nothing to write.
+    recently_proposed: bool,
 }
 
-/// Requests proposed together.
 #[derive(Debug)]
-struct Sent {
+struct ProposedBatch {
     term: Term,
-    requests: Vec<(RequestId, Bytes)>,
+    requests: Vec<EncodedRequest>,
 }
 
 impl Proposals {
-    /// None yet; ids count up from `first`, which no other start of any member comes near.
-    pub fn new(first: u64) -> Proposals {
+    /// Creates an empty table. Request IDs count up from `first_id`, which must be far from the IDs of every
+    /// other process run of any member.
+    pub fn new(first_id: u64) -> Proposals {
         Proposals {
             batch: Vec::new(),
             ends: Vec::new(),
-            next: first,
-            waiting: HashMap::default(),
+            next_id: first_id,
+            pending: HashMap::default(),
             deadlines: VecDeque::new(),
-            sent: VecDeque::new(),
+            in_flight: VecDeque::new(),
             lost: Vec::new(),
-            passages: Passages::default(),
-            failed: 0,
-            were_made: false,
+            timings: BatchTimings::default(),
+            failed_count: 0,
+            recently_proposed: false,
         }
     }
 
-    /// How many wait.
-    pub fn waiting(&self) -> usize {
-        self.waiting.len()
+    pub fn pending_count(&self) -> usize {
+        self.pending.len()
     }
 
-    /// Takes a request on that `encode` writes behind those of the batch, unless it is longer than `len_max` there.
+    /// Returns how many admitted writes have timed out or been rejected before they were applied.
+    pub fn failed_count(&self) -> u64 {
+        self.failed_count
+    }
+
+    /// Returns whether anything has been proposed since the WAL last had nothing to write. The WAL uses this
+    /// for group commit.
+    pub fn has_recently_proposed(&self) -> bool {
+        self.recently_proposed
+    }
+
+    pub fn set_recently_proposed(&mut self, recently_proposed: bool) {
+        self.recently_proposed = recently_proposed;
+    }
+
+    /// Records that the WAL is durable up to `position`.
+    pub fn record_durable(&mut self, now: Instant, position: LogPosition) {
+        self.timings.record_durable(now, position.0);
+    }
+
+    /// Discards the timings of the batches that precede the applied request `id`.
+    pub fn discard_timings_before(&mut self, id: RequestId) {
+        self.timings.discard_before(id);
+    }
+
+    /// Adds the request that `encode` writes to the batch, unless its encoding is longer than `len_max`
+    /// bytes.
     fn admit(
         &mut self,
-        call: CallId,
+        caller: Caller,
         deadline: Instant,
         len_max: usize,
         encode: impl FnOnce(&mut Vec<u8>, RequestId),
     ) -> Result<(), ApiError> {
         let start = self.batch.len();
-        encode(&mut self.batch, RequestId(self.next));
+        encode(&mut self.batch, RequestId(self.next_id));
         if self.batch.len() - start > len_max {
             self.batch.truncate(start);
             return Err(ApiError::RequestTooLarge);
         }
-        let id = self.expect(call, deadline);
+        let id = self.register(caller, deadline);
         self.ends.push((self.batch.len(), id));
         Ok(())
     }
 
-    /// Takes a request on that goes its own way.
-    pub fn expect(&mut self, call: CallId, deadline: Instant) -> RequestId {
-        let id = RequestId(self.next);
-        self.next += 1;
-        self.waiting.insert(id, call);
+    /// Assigns an ID and a deadline to a request without adding it to the batch.
+    fn register(&mut self, caller: Caller, deadline: Instant) -> RequestId {
+        let id = RequestId(self.next_id);
+        self.next_id += 1;
+        self.pending.insert(id, caller);
         self.deadlines.push_back((deadline, id));
         id
     }
 
-    /// All that wait, oldest first.
-    pub fn all_waiting(&self) -> Vec<RequestId> {
-        let waits = |(_, id): &(Instant, RequestId)| self.waiting.contains_key(id).then_some(*id);
-        self.deadlines.iter().filter_map(waits).collect()
+    /// Removes a pending request, and returns its caller and its timings.
+    fn remove(&mut self, id: RequestId) -> Option<(Caller, Passage)> {
+        self.pending.remove(&id).map(|caller| (caller, self.timings.get(id)))
     }
 
-    /// The batch, cut into requests; those whose time is up are not proposed any more.
-    fn take(&mut self) -> Vec<(RequestId, Bytes)> {
+    /// Returns the IDs of all pending requests, oldest first.
+    fn pending_ids(&self) -> Vec<RequestId> {
+        self.deadlines.iter().map(|(_, id)| *id).filter(|id| self.pending.contains_key(id)).collect()
+    }
+
+    /// Splits the batch into its requests, omitting those that are no longer pending.
+    fn take_batch(&mut self) -> Vec<EncodedRequest> {
         let bytes = Bytes::from(std::mem::take(&mut self.batch));
-        let mut from = 0;
+        let mut start = 0;
         let mut requests = Vec::with_capacity(self.ends.len());
         for (end, id) in self.ends.drain(..) {
-            let request = bytes.slice(std::mem::replace(&mut from, end)..end);
-            if self.waiting.contains_key(&id) {
+            let request = bytes.slice(std::mem::replace(&mut start, end)..end);
+            if self.pending.contains_key(&id) {
                 requests.push((id, request));
             }
         }
         requests
     }
 
-    /// What is to be proposed again; whose time is up was told that it never happens.
-    fn take_lost(&mut self) -> Vec<(RequestId, Bytes)> {
+    /// Returns the lost requests to propose again. Requests that have timed out are omitted, because their
+    /// clients have been informed that they have no effect.
+    fn take_lost(&mut self) -> Vec<EncodedRequest> {
         let mut lost = std::mem::take(&mut self.lost);
-        lost.retain(|(id, _)| self.waiting.contains_key(id));
+        lost.retain(|(id, _)| self.pending.contains_key(id));
         lost
     }
 
-    /// Forgets batches that nobody waits for any more.
-    fn forget_answered(&mut self) {
-        // Answers come in order, and time is up in order.
-        let waits = |sent: &Sent| sent.requests.last().is_some_and(|(id, _)| self.waiting.contains_key(id));
-        while self.sent.front().is_some_and(|sent| !waits(sent)) {
-            self.sent.pop_front();
+    /// Finds the requests that were lost with an earlier leader. An entry of `applied_term` must have been
+    /// applied, and all responses up to it delivered.
+    ///
+    /// Client requests are queued to be proposed again. The replica's own requests are returned, to be
+    /// failed: they were based on what the member knew under the old leader, and it makes new ones if they
+    /// are still needed.
+    fn detect_lost(&mut self, applied_term: u64) -> Vec<RequestId> {
+        // Requests are applied in order and time out in order, so a batch is complete when its last request
+        // is.
+        let is_pending = |batch: &ProposedBatch| {
+            batch.requests.last().is_some_and(|(id, _)| self.pending.contains_key(id))
+        };
+        while self.in_flight.front().is_some_and(|batch| !is_pending(batch)) {
+            self.in_flight.pop_front();
         }
+        let mut internal = Vec::new();
+        while let Some(batch) = self.in_flight.pop_front_if(|batch| batch.term.0 < applied_term) {
+            for (id, request) in batch.requests {
+                match self.pending.get(&id) {
+                    Some(Caller::Client(_)) => self.lost.push((id, request)),
+                    Some(_) => internal.push(id),
+                    None => {}
+                }
+            }
+        }
+        internal
     }
 
-    /// Forgets requests of `call` that are still in the batch. Returns how many.
-    pub fn withdraw(&mut self, call: CallId) -> usize {
-        let of_call = |id: &RequestId| self.waiting.get(id) == Some(&call);
-        let ids: Vec<RequestId> = self.ends.iter().map(|(_, id)| *id).filter(of_call).collect();
+    /// Cancels the requests of `caller` that have not been proposed yet, and returns their number.
+    pub fn withdraw(&mut self, caller: Caller) -> usize {
+        let is_from_caller = |id: &RequestId| self.pending.get(id) == Some(&caller);
+        let ids: Vec<RequestId> = self.ends.iter().map(|(_, id)| *id).filter(is_from_caller).collect();
         for id in &ids {
-            self.waiting.remove(id);
+            self.pending.remove(id);
         }
         ids.len()
     }
 
-    /// Whether a request that waits was proposed, and may still happen.
-    fn was_proposed(&self, id: RequestId) -> bool {
+    /// Returns the next pending request whose deadline has passed, together with that deadline.
+    fn poll_expired(&mut self, now: Instant) -> Option<(Instant, RequestId)> {
+        while let Some(&(deadline, id)) = self.deadlines.front() {
+            let is_pending = self.pending.contains_key(&id);
+            if is_pending && deadline > now {
+                break;
+            }
+            self.deadlines.pop_front();
+            if is_pending {
+                return Some((deadline, id));
+            }
+        }
+        None
+    }
+
+    /// Returns whether a pending request has been proposed and may therefore still take effect.
+    fn may_take_effect(&self, id: RequestId) -> bool {
         let is_lost = self.lost.binary_search_by_key(&id, |(id, _)| *id).is_ok();
         !is_lost && self.ends.first().is_none_or(|(_, first)| id < *first)
     }
 }
 
 impl Replica {
-    /// Takes a write of the member's own on. Its answer comes as one [`Event::Answer`].
+    /// Checks that a write fits within the storage quota, and raises the NOSPACE alarm if it does not.
     ///
-    /// `message_len` is the length of the client's message, for the size limit. Errors: the request is refused and has
-    /// no effect.
+    /// The alarm stays active until an operator disarms it. A full store still accepts deletes and
+    /// compactions. This check is separate from [`Replica::propose`] because it must precede the validation
+    /// of the request.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::NoSpace`] if the write does not fit.
+    pub fn check_quota(&mut self, now: Instant, write: &Write<'_>) -> Result<(), ApiError> {
+        let cost = quota::cost(write);
+        if cost == 0 || self.maintenance.quota.admits(self.db_size(), cost) {
+            return Ok(());
+        }
+        self.raise_no_space_alarm(now);
+        Err(ApiError::NoSpace)
+    }
+
+    /// Admits a write on behalf of the member itself, which is exempt from authorization. See
+    /// [`Replica::propose_as`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Replica::propose_as`].
     pub fn propose(
         &mut self,
         now: Instant,
@@ -172,164 +265,308 @@ impl Replica {
         write: &Write<'_>,
         message_len: usize,
     ) -> Result<(), ApiError> {
-        self.propose_by(now, call, By::Member, write, message_len)
+        self.admit(now, call.into(), By::Member, write, message_len)
     }
 
-    /// The same for somebody else. Whether it may have what it asks for is judged when the write is applied.
+    /// Admits a write on behalf of `principal`, whose permissions are checked when the write is applied.
+    ///
+    /// `call` receives exactly one [`Event::Applied`]. `message_len` is the size in bytes of the client's
+    /// message, for the request size limit.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::Stopped`] if the member is stopping or removed, [`ApiError::RequestTooLarge`], or
+    /// [`ApiError::TooManyRequests`] if too many bytes are waiting to be proposed. The write has no effect in
+    /// these cases, and no event follows.
     pub fn propose_by(
         &mut self,
         now: Instant,
         call: CallId,
-        by: By<'_>,
+        principal: By<'_>,
+        write: &Write<'_>,
+        message_len: usize,
+    ) -> Result<(), ApiError> {
+        self.admit(now, call.into(), principal, write, message_len)
+    }
+
+    fn admit(
+        &mut self,
+        now: Instant,
+        caller: Caller,
+        principal: By<'_>,
         write: &Write<'_>,
         message_len: usize,
     ) -> Result<(), ApiError> {
         if self.stopping || self.is_removed() {
             return Err(ApiError::Stopped);
         }
-        if message_len + PROPOSAL_OVERHEAD > self.config.request_bytes_max {
+        if message_len + PROPOSAL_OVERHEAD_BYTES > self.config.request_bytes_max {
             return Err(ApiError::RequestTooLarge);
         }
-        // Only a batch that waits becomes large.
+        // The batch grows this large only while it cannot be proposed.
         if self.proposals.batch.len() as u64 > self.config.raft.uncommitted_bytes_max {
             return Err(ApiError::TooManyRequests);
         }
         let deadline = now + self.config.request_timeout;
-        // Many small operations in one transaction are longer here than in the client's message.
+        // A transaction of many small operations is longer in our encoding than in the client's message.
         let len_max = self.config.wal.entry_bytes_max;
-        self.proposals.admit(call, deadline, len_max, |batch, id| command::encode(batch, id, by, write))
+        self.proposals
+            .admit(caller, deadline, len_max, |batch, id| command::encode(batch, id, principal, write))
     }
 
+    /// Admits a write that the replica makes itself, and returns whether it was admitted.
+    fn admit_internal(&mut self, now: Instant, purpose: InternalCall, write: &Write<'_>) -> bool {
+        self.admit(now, Caller::Internal(purpose), By::Member, write, 0).is_ok()
+    }
+
+    /// Admits a membership change. Once this member has applied it, `call` receives one [`Event::Applied`]
+    /// that lists the resulting members.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::Stopped`] if the member is stopping or removed, or [`ApiError::TooManyRequests`]
+    /// if 64 changes are already pending. The change has no effect in these cases.
+    pub fn change_member(
+        &mut self,
+        now: Instant,
+        call: CallId,
+        change: MemberChange,
+    ) -> Result<(), ApiError> {
+        if self.stopping || self.is_removed() {
+            return Err(ApiError::Stopped);
+        }
+        if self.cluster.conf_changes.is_full() {
+            return Err(ApiError::TooManyRequests);
+        }
+        let id = self.proposals.register(call.into(), now + self.config.request_timeout);
+        self.cluster.conf_changes.submit(id, change);
+        Ok(())
+    }
+
+    /// Admits the revocations of expired leases and the lease checkpoints that are due. The lessor retries
+    /// those that are not admitted.
+    pub(super) fn propose_lease_writes(&mut self, now: Instant) {
+        if self.stopping {
+            return;
+        }
+        while let Some(id) = self.leases.poll_expired() {
+            if !self.admit_internal(now, InternalCall::LeaseRevoke, &Write::LeaseRevoke(id)) {
+                self.leases.on_revoke_completed(false);
+            }
+        }
+        if let Some(write) = self.leases.poll_checkpoint(now)
+            && !self.admit_internal(now, InternalCall::LeaseCheckpoint, &write)
+        {
+            self.leases.on_checkpoint_completed(false);
+        }
+    }
+
+    pub(super) fn has_own_no_space_alarm(&self) -> bool {
+        self.store.alarms().any(|alarm| alarm == (self.config.member, AlarmKind::NoSpace))
+    }
+
+    /// Proposes this member's NOSPACE alarm, unless it is already active or proposed.
+    pub(super) fn raise_no_space_alarm(&mut self, now: Instant) {
+        if !self.has_own_no_space_alarm() && !self.maintenance.quota.is_alarm_proposed() && !self.stopping {
+            let member = self.config.member;
+            let alarm = Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::NoSpace };
+            // If the alarm is not admitted, the next write that finds no space tries again.
+            let admitted = self.admit_internal(now, InternalCall::NoSpaceAlarm, &Write::Alarm(alarm));
+            self.maintenance.quota.set_alarm_proposed(admitted);
+        }
+    }
+
+    /// Proposes the CORRUPT alarm for `member`, unless it is already active.
+    pub(super) fn raise_corrupt_alarm(&mut self, now: Instant, member: u64) {
+        let is_active = self.store.alarms().any(|alarm| alarm == (member, AlarmKind::Corrupt));
+        if !is_active && !self.stopping {
+            let alarm = Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::Corrupt };
+            // If the alarm is not admitted, the next check finds the corruption again.
+            self.admit_internal(now, InternalCall::Detached, &Write::Alarm(alarm));
+        }
+    }
+
+    /// Proposes the lost requests and then the current batch, if Raft and the history can take them.
     pub(super) fn propose_batch(&mut self, now: Instant) {
         if self.raft.takes_proposals() && !self.is_history_behind() {
             let lost = self.proposals.take_lost();
             self.propose_requests(lost);
-            let requests = self.proposals.take();
+            let requests = self.proposals.take_batch();
             let first = requests.first().map(|(id, _)| *id);
             let last = self.propose_requests(requests);
             if let (Some(first), Some(last)) = (first, last.filter(|_| self.raft.is_leader())) {
-                self.pump_raft();
-                self.proposals.passages.push(now, first, last, self.pushed.0);
+                self.drain_raft();
+                self.proposals.timings.record_submitted(now, first, last, self.log.position().0);
             }
         }
-        self.pump_raft();
+        self.drain_raft();
     }
 
-    /// Whether the disk takes the log and not the history as fast: what is not written stays in memory. A full disk takes
-    /// nothing, and there the alarm must pass, and what makes room.
-    pub(super) fn is_history_behind(&self) -> bool {
-        self.holds_unwritten() && !self.store.history().is_full()
-    }
-
-    fn holds_unwritten(&self) -> bool {
-        self.store.history().unwritten_bytes() > self.config.history_unwritten_max
-    }
-
-    /// Whether entries and proposals of other members should wait where they are, because memory holds enough that is not
-    /// written. A leader takes them on a full disk, too: what makes room is among them.
-    pub fn is_overfull(&self) -> bool {
-        self.holds_unwritten() && !(self.store.history().is_full() && self.raft.is_leader())
-    }
-
-    /// Proposes all that raft admits, and refuses the rest. Returns the last one admitted.
-    fn propose_requests(&mut self, mut requests: Vec<(RequestId, Bytes)>) -> Option<RequestId> {
+    /// Proposes or forwards as many of `requests` as Raft accepts, and fails the rest. Returns the last
+    /// request accepted.
+    fn propose_requests(&mut self, mut requests: Vec<EncodedRequest>) -> Option<RequestId> {
         if requests.is_empty() {
             return None;
         }
-        self.proposals.were_made = true;
+        self.proposals.set_recently_proposed(true);
         let data = requests.iter().map(|(_, request)| request.clone());
-        let (admitted, error) = if self.raft.is_leader() {
-            match self.raft.propose(data) {
-                Ok(proposed) => {
-                    ((proposed.last.0 + 1 - proposed.first.0) as usize, ApiError::TooManyRequests)
-                }
-                Err(error) => (0, refusal(error)),
-            }
+        let outcome = if self.raft.is_leader() {
+            self.raft.propose(data).map(|proposed| (proposed.last.0 + 1 - proposed.first.0) as usize)
         } else {
-            match self.raft.forward(EntryKind::Normal, data.collect()) {
-                Ok(()) => (requests.len(), ApiError::TooManyRequests),
-                Err(error) => (0, refusal(error)),
-            }
+            self.raft.forward(EntryKind::Normal, data.collect()).map(|()| requests.len())
         };
-        for (id, _) in requests.split_off(admitted) {
-            self.refuse(id, error);
+        let accepted = match outcome {
+            Ok(accepted) => accepted,
+            Err(ProposeError::TooManyRequests) => 0,
+            Err(error) => unreachable!("Raft was ready for proposals but rejected them with {error:?}"),
+        };
+        for (id, _) in requests.split_off(accepted) {
+            self.fail_proposal(id, ApiError::TooManyRequests);
         }
         let last = requests.last().map(|(id, _)| *id);
         if last.is_some() && self.raft.conf_state().members().nth(1).is_some() {
-            self.proposals.sent.push_back(Sent { term: self.raft.term(), requests });
+            self.proposals.in_flight.push_back(ProposedBatch { term: self.raft.term(), requests });
         }
         last
     }
 
-    /// An entry of `term` was applied, and all answers up to it have left: what was proposed before and has none was lost
-    /// with its leader.
+    /// Proposes the queued membership changes on the leader, or forwards them on a follower. On a removed
+    /// member, fails all pending proposals, reads and forwarded lease requests with [`ApiError::Stopped`].
+    pub(super) fn propose_conf_changes(&mut self, now: Instant) {
+        let (local_member, conf_changes) = (&mut self.cluster.local_member, &self.cluster.conf_changes);
+        let can_publish = self.raft.leader().is_some() && !conf_changes.is_publishing();
+        if can_publish && let Some(change) = local_member.poll_publish(now, self.store.roster()) {
+            // The member tries again later if the change is not admitted.
+            let _ = self.change_member(now, CallId::NOBODY, change);
+        }
+        let (conf_changes, liveness) = (&mut self.cluster.conf_changes, &self.cluster.liveness);
+        let outcome = conf_changes.poll(now, &mut self.raft, self.store.roster(), liveness, &mut self.outbox);
+        if outcome.proposed {
+            self.proposals.set_recently_proposed(true);
+        }
+        for (id, error) in outcome.rejected {
+            self.fail_proposal(id, error);
+        }
+        if self.is_removed() {
+            for id in self.proposals.pending_ids() {
+                self.fail_proposal(id, ApiError::Stopped);
+            }
+            self.reads.fail_all(ApiError::Stopped, &mut self.events);
+            self.lease_forwarder.fail_all(ApiError::Stopped, &mut self.events);
+        }
+    }
+
+    /// Returns whether history writes lag so far behind the WAL that proposing and applying must pause,
+    /// because unwritten history stays in memory.
     ///
-    /// Only clients' requests are proposed again. The member's own follow from what it knew as a leader, or as the
-    /// follower of one, and it makes new ones.
-    pub(super) fn find_lost_proposals(&mut self, term: u64) {
-        self.proposals.forget_answered();
-        while let Some(sent) = self.proposals.sent.pop_front_if(|sent| sent.term.0 < term) {
-            for (id, request) in sent.requests {
-                match self.proposals.waiting.get(&id) {
-                    Some(call) if call.is_drivers() => self.proposals.lost.push((id, request)),
-                    Some(_) => self.refuse(id, ApiError::Timeout),
-                    None => {}
-                }
-            }
+    /// A full disk does not count as lagging. The NOSPACE alarm and the requests that free space must still
+    /// get through.
+    pub(super) fn is_history_behind(&self) -> bool {
+        self.exceeds_unwritten_limit() && !self.store.history().is_full()
+    }
+
+    fn exceeds_unwritten_limit(&self) -> bool {
+        self.store.history().unwritten_bytes() > self.config.history_unwritten_max
+    }
+
+    /// Returns whether the driver should stop reading entries and proposals from peers, because too much
+    /// unwritten history is held in memory.
+    ///
+    /// A leader with a full disk keeps reading, since the requests that free space may be among them.
+    pub fn is_overfull(&self) -> bool {
+        self.exceeds_unwritten_limit() && !(self.store.history().is_full() && self.raft.is_leader())
+    }
+
+    /// Handles the proposals that were lost with a leader before `applied_term`; see
+    /// [`Proposals::detect_lost`].
+    pub(super) fn handle_lost_proposals(&mut self, applied_term: u64) {
+        for id in self.proposals.detect_lost(applied_term) {
+            self.fail_proposal(id, ApiError::Timeout);
         }
     }
 
-    pub(super) fn refuse(&mut self, id: RequestId, error: ApiError) {
-        // Whoever is told to come back later has not failed, as in etcd.
-        self.proposals.failed += u64::from(error != ApiError::TooManyRequests);
-        self.answer(id, Err(error));
-    }
-
-    /// Tells whoever waits; false if nobody does. Without a call it is another member's request, a replayed one, or one
-    /// whose time was up.
-    pub(super) fn answer(&mut self, id: RequestId, answer: Answer) -> bool {
-        self.changes.forget(id);
-        match self.proposals.waiting.remove(&id) {
-            None => return false,
-            Some(CallId::LESSOR) => self.lessor.on_revoke_answered(answer.is_ok()),
-            Some(CallId::NO_SPACE) => self.raises_no_space = false,
-            Some(CallId::NOTES) => self.lessor.on_notes_answered(answer.is_ok()),
-            Some(call) => {
-                let passage = self.proposals.passages.of(id);
-                self.events.push_back(Event::Answer { call, answer, passage });
-            }
-        }
-        true
-    }
-
-    /// Refuses those whose time is up: what became of them is unknown, unless they were never proposed.
+    /// Fails the requests whose deadline has passed.
     pub(super) fn expire_proposals(&mut self, now: Instant) {
-        while let Some(&(deadline, id)) = self.proposals.deadlines.front() {
-            let answered = !self.proposals.waiting.contains_key(&id);
-            if !answered && deadline > now {
-                break;
-            }
-            self.proposals.deadlines.pop_front();
-            if answered {
-                continue;
-            }
-            let error = if !self.changes.withdraw(id) && self.proposals.was_proposed(id) {
-                self.leadership.explain_timeout(&self.config, deadline - self.config.request_timeout)
+        while let Some((deadline, id)) = self.proposals.poll_expired(now) {
+            let error = if !self.cluster.conf_changes.withdraw(id) && self.proposals.may_take_effect(id) {
+                self.cluster.leader.timeout_error(deadline - self.config.request_timeout)
             } else {
                 ApiError::DeadlineExceeded
             };
-            self.refuse(id, error);
+            self.fail_proposal(id, error);
         }
+    }
+
+    pub(super) fn fail_proposal(&mut self, id: RequestId, error: ApiError) {
+        // As in etcd, a request that is rejected because of load does not count as a failed proposal.
+        self.proposals.failed_count += u64::from(error != ApiError::TooManyRequests);
+        self.complete_proposal(id, Err(error));
+    }
+
+    /// Delivers the result of a request to its caller. Returns false if the request is not pending here,
+    /// because it came from another member, is being replayed, or has timed out.
+    pub(super) fn complete_proposal(&mut self, id: RequestId, result: Answer) -> bool {
+        self.cluster.conf_changes.on_completed(id);
+        let Some((caller, timings)) = self.proposals.remove(id) else { return false };
+        match caller {
+            Caller::Internal(InternalCall::LeaseRevoke) => self.leases.on_revoke_completed(result.is_ok()),
+            Caller::Internal(InternalCall::LeaseCheckpoint) => {
+                self.leases.on_checkpoint_completed(result.is_ok())
+            }
+            Caller::Internal(InternalCall::NoSpaceAlarm) => self.maintenance.quota.set_alarm_proposed(false),
+            call => self.events.push_back(Event::Answer { call, answer: result, passage: timings }),
+        }
+        true
     }
 }
 
-fn refusal(error: ProposeError) -> ApiError {
-    match error {
-        ProposeError::TooManyRequests => ApiError::TooManyRequests,
-        ProposeError::NotLeader { .. }
-        | ProposeError::Transferring
-        | ProposeError::ConfChangePending
-        | ProposeError::LeaderNotReady
-        | ProposeError::Refused(_) => unreachable!("{error:?} of a proposal that would be taken"),
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, client};
+
+    fn admit(
+        proposals: &mut Proposals,
+        caller: Caller,
+        deadline: Instant,
+        data: &[u8],
+    ) -> Result<(), ApiError> {
+        proposals.admit(caller, deadline, 4, |batch, _| batch.extend_from_slice(data))
+    }
+
+    #[test]
+    fn oversized_and_withdrawn_requests_are_left_out_of_the_batch() {
+        let (mut proposals, deadline) = (Proposals::new(10), Clock::new().at(0));
+        let revoke = Caller::Internal(InternalCall::LeaseRevoke);
+        admit(&mut proposals, revoke, deadline, b"a").unwrap();
+        assert_eq!(admit(&mut proposals, client(1), deadline, b"large"), Err(ApiError::RequestTooLarge));
+        admit(&mut proposals, client(2), deadline, b"bc").unwrap();
+        assert_eq!(proposals.withdraw(revoke), 1);
+        assert_eq!(proposals.take_batch(), [(RequestId(11), Bytes::from_static(b"bc"))]);
+    }
+
+    #[test]
+    fn only_client_requests_are_proposed_again_after_a_later_term_is_applied() {
+        let (mut proposals, deadline) = (Proposals::new(10), Clock::new().at(0));
+        admit(&mut proposals, client(1), deadline, b"a").unwrap();
+        admit(&mut proposals, Caller::Internal(InternalCall::LeaseRevoke), deadline, b"b").unwrap();
+        assert!(!proposals.may_take_effect(RequestId(10)));
+        let requests = proposals.take_batch();
+        proposals.in_flight.push_back(ProposedBatch { term: Term(2), requests });
+
+        assert!(proposals.detect_lost(2).is_empty());
+        assert!(proposals.may_take_effect(RequestId(10)));
+        assert_eq!(proposals.detect_lost(3), [RequestId(11)]);
+        assert!(!proposals.may_take_effect(RequestId(10)));
+        assert_eq!(proposals.take_lost(), [(RequestId(10), Bytes::from_static(b"a"))]);
+    }
+
+    #[test]
+    fn completed_requests_do_not_expire() {
+        let (mut proposals, clock) = (Proposals::new(10), Clock::new());
+        let ids = [100, 200, 300].map(|deadline| proposals.register(client(deadline), clock.at(deadline)));
+        proposals.remove(ids[0]).unwrap();
+        assert_eq!(proposals.poll_expired(clock.at(200)), Some((clock.at(200), ids[1])));
+        assert_eq!(proposals.poll_expired(clock.at(200)), None);
     }
 }

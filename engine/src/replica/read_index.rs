@@ -1,221 +1,239 @@
-//! Reads that wait: for the index they must see, or for something cold.
+//! Linearizable reads, using Raft's ReadIndex protocol (Raft thesis, section 6.4).
+//!
+//! A read first joins a *round*, in which the leader confirms with a quorum that it is still the leader. All
+//! reads of a round get the leader's commit index as their read index. A read resumes when this member has
+//! published that index. The replica only makes the read wait; the caller then reads from the published
+//! version itself.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use raft::{ReadError, ReadRound, ReadState};
+use raft::{Raft, ReadError, ReadRound, ReadState};
 
-use super::{CallId, Event, Replica};
+use super::event::EventQueue;
+use super::lease::forward::LeadershipCheck;
+use super::{CallId, Caller, Event, Fatal, Replica};
 use crate::error::ApiError;
-use crate::mvcc::history::cold::Wanted;
+use crate::mvcc::Cold;
 use crate::seeded::{self, Bug};
 
-/// How long a round may take before raft is asked again (etcd's `readIndexRetryTime`).
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// How long a round may remain unconfirmed before another is started (etcd's `readIndexRetryTime`).
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A read that waits longer for its index is slow, as in etcd.
-const SLOW: Duration = Duration::from_millis(500);
+/// A read that waits longer than this for its read index is counted as slow, as in etcd.
+const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// How a read begins.
+/// Whether a linearizable read can be served at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadStart {
-    /// It may be served from the published version at once.
+    /// The read may be served from the published version now. No event follows.
     Ready,
-    /// The call hears by [`Event::Go`] or [`Event::Refused`].
+    /// The call will receive [`Event::Resume`] or [`Event::Failed`].
     Waiting,
 }
 
-/// Reads under way.
+/// The linearizable reads that are waiting.
 #[derive(Debug, Default)]
-pub struct Reads {
-    /// Waiting for their round, ascending.
-    rounds: VecDeque<(ReadRound, CallId, Instant)>,
-    /// Waiting for a leader to ask, oldest first.
-    unasked: VecDeque<(CallId, Instant)>,
-    /// When raft was last asked for a round.
-    asked_at: Option<Instant>,
-    /// Waiting for an index to be published, ascending.
-    indexes: VecDeque<(u64, CallId)>,
-    /// Waiting for pages of the index.
-    pages: Vec<CallId>,
-    /// Waiting for something of the history, each for its own: a thousand that wait for a thousand records must not all
-    /// look again whenever one of them comes.
-    history: BTreeMap<Wanted, Vec<CallId>>,
-    /// Rounds up to this one were looked at when they were slow.
-    seen_slow: Option<ReadRound>,
-    slow: u64,
-    failed: u64,
+pub(super) struct Reads {
+    timeout: Duration,
+    /// Reads whose round is unconfirmed, with their deadlines, in ascending order of round.
+    awaiting_round: VecDeque<(ReadRound, Caller, Instant)>,
+    /// Reads that could not join a round because there is no leader or the member is recovering, with their
+    /// deadlines, oldest first.
+    awaiting_leader: VecDeque<(Caller, Instant)>,
+    /// Reads whose read index is not published yet, in ascending order of index.
+    awaiting_apply: VecDeque<(u64, Caller)>,
+    /// When the retry timer for unconfirmed rounds was last started.
+    requested_at: Option<Instant>,
+    /// The reads of all rounds up to this one have already been counted as slow.
+    slow_counted_up_to: Option<ReadRound>,
+    slow_count: u64,
+    failed_count: u64,
 }
 
 impl Reads {
-    /// Raft confirmed all rounds up to this one.
-    pub fn confirmed(&mut self, state: ReadState) {
-        while let Some(&(round, call, _)) = self.rounds.front() {
-            if round > state.round {
-                break;
+    /// Creates an empty set, in which a read may wait up to `timeout` for its read index.
+    pub fn new(timeout: Duration) -> Reads {
+        Reads { timeout, ..Reads::default() }
+    }
+
+    /// Begins a read on a member that has published the entries up to `published_index`.
+    fn begin(&mut self, now: Instant, caller: Caller, raft: &mut Raft, published_index: u64) -> ReadStart {
+        if seeded::is(Bug::ReadAtFollower) && !raft.is_leader() {
+            return ReadStart::Ready;
+        }
+        let deadline = now + self.timeout;
+        let round = match raft.read_index() {
+            Ok(round) => round,
+            Err(ReadError::NoLeader | ReadError::Recovering) => {
+                self.awaiting_leader.push_back((caller, deadline));
+                return ReadStart::Waiting;
             }
-            self.rounds.pop_front();
-            self.indexes.push_back((state.index.0, call));
+        };
+        // A single voter confirms the round at once, so its reads are usually served without being queued.
+        while let Some(state) = raft.poll_read() {
+            self.confirm(state);
+            if state.round >= round {
+                if state.index.0 <= published_index || seeded::is(Bug::ReadBeforeApply) {
+                    return ReadStart::Ready;
+                }
+                self.awaiting_apply.push_back((state.index.0, caller));
+                return ReadStart::Waiting;
+            }
+        }
+        if self.awaiting_round.is_empty() {
+            self.requested_at = Some(now);
+        }
+        self.awaiting_round.push_back((round, caller, deadline));
+        ReadStart::Waiting
+    }
+
+    /// Assigns the confirmed read index to the reads of all rounds up to `state.round`.
+    pub fn confirm(&mut self, state: ReadState) {
+        while let Some((_, caller, _)) = self.awaiting_round.pop_front_if(|(round, ..)| *round <= state.round)
+        {
+            self.awaiting_apply.push_back((state.index.0, caller));
         }
     }
 
-    /// The call waits for a page.
-    pub fn wait_for_page(&mut self, call: CallId) {
-        self.pages.push(call);
+    /// Resumes the reads whose read index is at most `published_index`.
+    pub fn release(&mut self, published_index: u64, events: &mut EventQueue) {
+        while let Some((_, call)) = self.awaiting_apply.pop_front_if(|(index, _)| *index <= published_index) {
+            events.push_back(Event::Go { call });
+        }
     }
 
-    /// The call waits for something of the history.
-    pub fn wait_for_history(&mut self, wanted: Wanted, call: CallId) {
-        self.history.entry(wanted).or_default().push(call);
+    /// Moves the unconfirmed reads to a round with the new leader, since the previous leader will not
+    /// respond.
+    ///
+    /// etcd fails such reads with "leader changed", so that a client which meets two changes in a row fails.
+    /// Here only the replica's own reads fail, because their purpose is to check that this member is still
+    /// the leader.
+    pub fn on_new_leader(&mut self, now: Instant, raft: &mut Raft, events: &mut EventQueue) {
+        let (internal, external): (Vec<_>, Vec<_>) =
+            self.take_unconfirmed().partition(|(caller, _)| matches!(caller, Caller::Internal(_)));
+        let error = ApiError::LeaderChanged;
+        events.extend(internal.into_iter().map(|(call, _)| Event::Refused { call, error }));
+        if external.is_empty() {
+            return;
+        }
+        match raft.read_index() {
+            Ok(round) => self.assign_round(now, round, external),
+            Err(ReadError::NoLeader | ReadError::Recovering) => self.awaiting_leader = external.into(),
+        }
     }
 
-    /// Pages were brought in: whoever waited for one looks again.
-    pub fn pages_warmed(&mut self, events: &mut VecDeque<Event>) {
-        events.extend(self.pages.drain(..).map(|call| Event::Go { call }));
+    /// Starts another round if a request or its response may have been lost. The new round also confirms the
+    /// earlier ones. A round number is never reused (see etcd issue 20418).
+    pub fn retry(&mut self, now: Instant, raft: &mut Raft) {
+        if !self.awaiting_leader.is_empty()
+            && let Ok(round) = raft.read_index()
+        {
+            // Since these reads arrived, recovery has ended or the same leader has been found again.
+            let in_rounds = self.awaiting_round.drain(..).map(|(_, caller, deadline)| (caller, deadline));
+            let reads = self.awaiting_leader.drain(..).chain(in_rounds).collect();
+            self.assign_round(now, round, reads);
+        }
+        let is_due = self.requested_at.is_none_or(|at| now >= at + RETRY_INTERVAL);
+        if !self.awaiting_round.is_empty() && is_due {
+            self.requested_at = Some(now);
+            // If there is no leader, `on_new_leader` restarts the reads later.
+            let _ = raft.read_index();
+        }
     }
 
-    /// This was brought in: whoever waited for it looks again.
-    pub fn history_warmed(&mut self, wanted: Wanted, events: &mut VecDeque<Event>) {
-        let calls = self.history.remove(&wanted).unwrap_or_default();
-        events.extend(calls.into_iter().map(|call| Event::Go { call }));
-    }
-
-    /// Reads that waited long for their round, and those whose round never came.
-    pub fn late(&self) -> (u64, u64) {
-        (self.slow, self.failed)
-    }
-
-    /// Refuses reads whose round did not come within `limit`, and counts slow ones.
-    pub fn expire(&mut self, now: Instant, limit: Duration, events: &mut VecDeque<Event>) {
-        let counted = self.rounds.partition_point(|(round, ..)| Some(*round) <= self.seen_slow);
-        let due = now + limit.saturating_sub(SLOW);
-        let slow = self.rounds.partition_point(|(.., deadline)| *deadline <= due);
+    /// Fails the reads that have no read index by their deadline, and counts the slow ones.
+    pub fn expire(&mut self, now: Instant, events: &mut EventQueue) {
+        let counted =
+            self.awaiting_round.partition_point(|(round, ..)| Some(*round) <= self.slow_counted_up_to);
+        let slow_deadline = now + self.timeout.saturating_sub(SLOW_THRESHOLD);
+        let slow = self.awaiting_round.partition_point(|(.., deadline)| *deadline <= slow_deadline);
         if slow > counted {
-            self.slow += (slow - counted) as u64;
-            self.seen_slow = Some(self.rounds[slow - 1].0);
+            self.slow_count += (slow - counted) as u64;
+            self.slow_counted_up_to = Some(self.awaiting_round[slow - 1].0);
         }
         let error = ApiError::Timeout;
-        while let Some((_, call, _)) = self.rounds.pop_front_if(|(_, _, deadline)| *deadline <= now) {
-            self.failed += 1;
+        while let Some((_, call, _)) = self.awaiting_round.pop_front_if(|(_, _, deadline)| *deadline <= now) {
+            self.failed_count += 1;
             events.push_back(Event::Refused { call, error });
         }
-        while let Some((call, _)) = self.unasked.pop_front_if(|(_, deadline)| *deadline <= now) {
-            self.failed += 1;
+        while let Some((call, _)) = self.awaiting_leader.pop_front_if(|(_, deadline)| *deadline <= now) {
+            self.failed_count += 1;
             events.push_back(Event::Refused { call, error });
         }
     }
 
-    /// Nothing will be read here any more.
-    pub fn refuse_all(&mut self, error: ApiError, events: &mut VecDeque<Event>) {
-        self.refuse_unconfirmed(error, events);
-        let confirmed = self.indexes.drain(..);
-        events.extend(confirmed.map(|(_, call)| Event::Refused { call, error }));
-    }
-
-    fn refuse_unconfirmed(&mut self, error: ApiError, events: &mut VecDeque<Event>) {
+    /// Fails every waiting read with `error`.
+    pub fn fail_all(&mut self, error: ApiError, events: &mut EventQueue) {
         events.extend(self.take_unconfirmed().map(|(call, _)| Event::Refused { call, error }));
+        events.extend(self.awaiting_apply.drain(..).map(|(_, call)| Event::Refused { call, error }));
     }
 
-    /// Reads without an index, all of which now wait for `round`. Who was not asked for came before a leader was known.
-    fn take_all(&mut self, round: ReadRound) -> VecDeque<(ReadRound, CallId, Instant)> {
-        let unasked = std::mem::take(&mut self.unasked).into_iter();
-        let asked = std::mem::take(&mut self.rounds).into_iter().map(|(_, call, deadline)| (call, deadline));
-        unasked.chain(asked).map(|(call, deadline)| (round, call, deadline)).collect()
+    /// Returns how many reads were slow to get their read index, and how many timed out.
+    pub fn slow_and_failed(&self) -> (u64, u64) {
+        (self.slow_count, self.failed_count)
     }
 
-    /// Reads without an index, and when their time is up: those that were asked for first, for they are older.
-    fn take_unconfirmed(&mut self) -> impl Iterator<Item = (CallId, Instant)> {
-        let asked = self.rounds.drain(..).map(|(_, call, deadline)| (call, deadline));
-        asked.chain(self.unasked.drain(..))
+    /// Makes `reads` the only members of `round`, and restarts the retry timer.
+    fn assign_round(&mut self, now: Instant, round: ReadRound, reads: Vec<(Caller, Instant)>) {
+        self.requested_at = Some(now);
+        self.awaiting_round = reads.into_iter().map(|(caller, deadline)| (round, caller, deadline)).collect();
+    }
+
+    /// Removes the reads that have no read index yet. Reads that have joined a round come first, since they
+    /// are older.
+    fn take_unconfirmed(&mut self) -> impl Iterator<Item = (Caller, Instant)> {
+        let in_rounds = self.awaiting_round.drain(..).map(|(_, caller, deadline)| (caller, deadline));
+        in_rounds.chain(self.awaiting_leader.drain(..))
     }
 }
 
 impl Replica {
-    /// Begins a linearizable read. Without a leader it waits for one.
+    /// Begins a linearizable read. If there is no leader, the read waits for one until the request timeout.
     pub fn read_index(&mut self, now: Instant, call: CallId) -> ReadStart {
+        self.begin_read(now, call.into())
+    }
+
+    fn begin_read(&mut self, now: Instant, call: Caller) -> ReadStart {
         if self.is_removed() {
             self.events.push_back(Event::Refused { call, error: ApiError::Stopped });
             return ReadStart::Waiting;
         }
-        if seeded::is(Bug::ReadAtFollower) && !self.raft.is_leader() {
-            return ReadStart::Ready;
-        }
-        let deadline = now + self.config.request_timeout;
-        let round = match self.raft.read_index() {
-            Ok(round) => round,
-            Err(ReadError::NoLeader | ReadError::Recovering) => {
-                self.reads.unasked.push_back((call, deadline));
-                return ReadStart::Waiting;
-            }
-        };
-        while let Some(state) = self.raft.poll_read() {
-            self.reads.confirmed(state);
-            // A single voter confirms at once: the usual read is served without being queued.
-            let applied = state.index.0 <= self.applies.published().index || seeded::is(Bug::ReadBeforeApply);
-            if state.round >= round && applied {
-                return ReadStart::Ready;
-            }
-            if state.round >= round {
-                self.reads.indexes.push_back((state.index.0, call));
-                return ReadStart::Waiting;
-            }
-        }
-        if self.reads.rounds.is_empty() {
-            self.reads.asked_at = Some(now);
-        }
-        self.reads.rounds.push_back((round, call, deadline));
-        ReadStart::Waiting
+        self.reads.begin(now, call, &mut self.raft, self.applies.published().index)
     }
 
-    /// Another leader: the one that was asked, if any, answers no more, and clients who wait ask this one.
+    /// Starts loading the page or record that a read missed. Emits [`Event::Resume`] for `call` when the read
+    /// should be retried.
     ///
-    /// etcd refuses them ("leader changed"), and a client that meets two changes in a row fails. The member's own reads are
-    /// refused here too: they ask whether it still leads.
-    pub(super) fn ask_new_leader(&mut self, now: Instant) {
-        let (waiting, own): (Vec<_>, Vec<_>) =
-            self.reads.take_unconfirmed().partition(|(call, _)| call.is_drivers() || call.is_outposts());
-        let error = ApiError::LeaderChanged;
-        self.events.extend(own.into_iter().map(|(call, _)| Event::Refused { call, error }));
-        if waiting.is_empty() {
-            return;
-        }
-        match self.raft.read_index() {
-            Ok(round) => {
-                self.reads.asked_at = Some(now);
-                self.reads.rounds =
-                    waiting.into_iter().map(|(call, deadline)| (round, call, deadline)).collect();
-            }
-            Err(ReadError::NoLeader | ReadError::Recovering) => self.reads.unasked = waiting.into(),
-        }
+    /// # Errors
+    ///
+    /// Returns [`Fatal::Damaged`] if the data is corrupt.
+    pub fn fetch(&mut self, miss: &Cold, call: CallId) -> Result<(), Fatal> {
+        let load = self.loader.request_load(&mut self.store, miss)?;
+        self.loader.resume_after(load, call.into(), &mut self.events);
+        Ok(())
     }
 
-    /// Asks once more, should question or answer have been lost. That is a round of its own, which confirms the
-    /// earlier ones too: a number is never used twice (etcd #20418).
-    pub(super) fn retry_reads(&mut self, now: Instant) {
-        if !self.reads.unasked.is_empty()
-            && let Ok(round) = self.raft.read_index()
+    /// Starts the read index requests and loads that the read views have queued.
+    pub(super) fn serve_view_requests(&mut self, now: Instant) -> Result<(), Fatal> {
+        for (call, miss) in self.views.take_requests() {
+            if let Some(miss) = miss {
+                let load = self.loader.request_view_load(&mut self.store, &miss)?;
+                self.loader.resume_after(load, call, &mut self.events);
+            } else if self.begin_read(now, call) == ReadStart::Ready {
+                self.events.push_back(Event::Go { call });
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the read with which the lease forwarder checks that this member is still the leader, if it has
+    /// requested one.
+    pub(super) fn confirm_leadership(&mut self, now: Instant, check: Option<LeadershipCheck>) {
+        if let Some(LeadershipCheck(caller)) = check
+            && self.begin_read(now, caller) == ReadStart::Ready
         {
-            // Since they came a recovery has ended, or the same leader was found again.
-            self.reads.asked_at = Some(now);
-            self.reads.rounds = self.reads.take_all(round);
-        }
-        let is_due = self.reads.asked_at.is_none_or(|at| now >= at + RETRY_AFTER);
-        if !self.reads.rounds.is_empty() && is_due {
-            self.reads.asked_at = Some(now);
-            // Whoever waits for a leader is woken by it.
-            let _ = self.raft.read_index();
-        }
-    }
-
-    /// Lets reads go whose index is published.
-    pub(super) fn release_reads(&mut self) {
-        let published = self.applies.published().index;
-        while let Some(&(index, call)) = self.reads.indexes.front() {
-            if index > published {
-                break;
-            }
-            self.reads.indexes.pop_front();
-            self.events.push_back(Event::Go { call });
+            self.lease_forwarder.wake(caller);
         }
     }
 }
@@ -223,29 +241,36 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Seq;
+    use crate::replica::InternalCall;
+    use crate::replica::tests::fixtures::{Clock, client, follower, leader, take_outcomes};
 
     #[test]
-    fn a_record_wakes_only_those_who_wait_for_it() {
-        let mut reads = Reads::default();
-        for call in 0..4 {
-            reads.wait_for_history(Wanted::Record(Seq(call % 2)), CallId(call));
+    fn read_without_a_leader_fails_at_its_deadline() {
+        let (clock, mut events) = (Clock::new(), EventQueue::new());
+        let mut reads = Reads::new(Duration::from_secs(1));
+        assert_eq!(reads.begin(clock.at(0), client(1), &mut follower(), 0), ReadStart::Waiting);
+        reads.expire(clock.at(999), &mut events);
+        assert!(events.is_empty());
+        reads.expire(clock.at(1000), &mut events);
+        assert_eq!(take_outcomes(&mut events), [(client(1), Err(ApiError::Timeout))]);
+        assert_eq!(reads.slow_and_failed(), (0, 1));
+    }
+
+    #[test]
+    fn new_leader_keeps_client_reads_and_fails_leadership_checks() {
+        let (clock, mut events) = (Clock::new(), EventQueue::new());
+        let mut reads = Reads::new(Duration::from_secs(1));
+        let check = Caller::Internal(InternalCall::LeaseForwarder(0));
+        for caller in [client(1), check, Caller::View(2)] {
+            reads.begin(clock.at(0), caller, &mut follower(), 0);
         }
-        reads.wait_for_history(Wanted::Table(Seq(0)), CallId(4));
-        reads.wait_for_page(CallId(5));
-        let mut woken = |come: Option<Wanted>| {
-            let mut events = VecDeque::new();
-            match come {
-                Some(wanted) => reads.history_warmed(wanted, &mut events),
-                None => reads.pages_warmed(&mut events),
-            }
-            let call = |event| if let Event::Go { call } = event { call.0 } else { panic!("{event:?}") };
-            events.into_iter().map(call).collect::<Vec<_>>()
-        };
-        assert_eq!(woken(Some(Wanted::Record(Seq(0)))), [0, 2]);
-        assert_eq!(woken(Some(Wanted::Record(Seq(0)))), [] as [u64; 0]);
-        assert_eq!(woken(None), [5]);
-        assert_eq!(woken(Some(Wanted::Table(Seq(0)))), [4]);
-        assert_eq!(woken(Some(Wanted::Record(Seq(1)))), [1, 3]);
+        reads.on_new_leader(clock.at(10), &mut leader(), &mut events);
+        assert_eq!(take_outcomes(&mut events), [(check, Err(ApiError::LeaderChanged))]);
+
+        reads.confirm(ReadState { round: reads.awaiting_round[0].0, index: raft::LogIndex(5) });
+        reads.release(4, &mut events);
+        assert!(events.is_empty());
+        reads.release(5, &mut events);
+        assert_eq!(take_outcomes(&mut events), [(client(1), Ok(())), (Caller::View(2), Ok(()))]);
     }
 }

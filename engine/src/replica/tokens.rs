@@ -1,45 +1,47 @@
-//! Who asks, by the tokens that this member knows.
+//! Keeps this member's table of simple auth tokens in step with the applied entries.
+//!
+//! Every member adds a token when it applies the `Authenticate` entry that issued it. The token ends with the
+//! index of that entry, so a member that is behind can distinguish a token it does not know yet from an
+//! invalid one.
 
 use std::time::Instant;
 
-use super::Replica;
-use crate::auth::tokens::entry_of;
-use crate::auth::{Auth, AuthAnswer};
+use crate::auth::AuthAnswer;
+use crate::auth::tokens::{Tokens, entry_of};
 use crate::error::ApiError;
 use crate::response::Response;
 
-/// What a token says.
+/// The result of looking up a simple auth token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shown {
-    /// It is this user's.
+    /// The token belongs to the user with this name.
     User(String),
-    /// It was made by an entry that is not applied here yet: a linearizable read waits for that.
+    /// The token names an entry that this member has not applied yet. The caller should wait for a read index
+    /// and then look the token up again.
     Later,
 }
 
-impl Replica {
-    /// Users, roles, and whether anybody is asked who it is.
-    pub fn auth(&self) -> &Auth {
-        self.store.published_auth()
+/// Looks up `token` on a member that has published the entries up to `published_index`.
+pub(super) fn lookup(
+    tokens: &mut Tokens,
+    now: Instant,
+    token: &str,
+    published_index: u64,
+) -> Result<Shown, ApiError> {
+    if let Some(user) = tokens.show(now, token) {
+        return Ok(Shown::User(user.to_owned()));
     }
-
-    /// Whose token it is.
-    pub fn show_token(&mut self, now: Instant, text: &str) -> Result<Shown, ApiError> {
-        if let Some(user) = self.tokens.show(now, text) {
-            return Ok(Shown::User(user.to_owned()));
-        }
-        match entry_of(text) {
-            Some(index) if index > self.applies.published().index => Ok(Shown::Later),
-            _ => Err(ApiError::InvalidAuthToken),
-        }
+    match entry_of(token) {
+        Some(index) if index > published_index => Ok(Shown::Later),
+        _ => Err(ApiError::InvalidAuthToken),
     }
+}
 
-    /// What was applied and published may concern tokens.
-    pub(super) fn note_tokens(&mut self, now: Instant, done: &Response) {
-        let Response::Auth { answer, forgotten, .. } = done else { return };
-        self.tokens.forget(forgotten);
-        if let AuthAnswer::Token(text, user) = answer {
-            self.tokens.add(now, text.clone(), user.clone());
-        }
+/// Adds the token that a published command issued, and removes the tokens that it invalidated.
+pub(super) fn on_applied(tokens: &mut Tokens, now: Instant, response: &Response) {
+    let Response::Auth { answer: result, forgotten: invalidated, .. } = response else { return };
+    tokens.forget(invalidated);
+    if let AuthAnswer::Token(token, user) = result {
+        tokens.add(now, token.clone(), user.clone());
     }
 }

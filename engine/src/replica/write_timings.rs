@@ -1,67 +1,70 @@
-//! When writes passed the log: kept for a batch, not for a request, and only until its answers left.
+//! Records when writes were submitted to the WAL and when they became durable, for the slow request log.
 //!
-//! For lines about slow requests. Times are those of the turns that noticed, so nothing here reads a clock.
+//! Times are kept per batch, not per request, and only until the batch's responses have been released. Each
+//! time is that of the iteration that noticed the change, so this module reads no clock.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
 use crate::command::RequestId;
 
-/// When a write passed the log, as far as it did.
+/// The times at which a write passed through this member's WAL. Both are `None` for a write that was
+/// forwarded to another leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Passage {
-    /// Its batch was handed to the log.
+    /// When the write's batch was submitted to the WAL.
     pub logged: Option<Instant>,
-    /// Its batch was seen to be durable.
+    /// When the write's batch was first seen to be durable.
     pub durable: Option<Instant>,
 }
 
-/// A batch under way.
 #[derive(Debug)]
 struct Batch {
     first: RequestId,
     last: RequestId,
-    /// Where it ends in the log.
+    /// The WAL position at which the batch ends.
     position: u64,
-    passage: Passage,
+    timings: Passage,
 }
 
-/// Batches whose answers may still leave, oldest first. Raft bounds what is not committed, and with it these.
+/// The timings of the batches that may still have pending requests, oldest first. Raft's limit on uncommitted
+/// entries also bounds their number.
 #[derive(Debug, Default)]
-pub struct Passages {
+pub(super) struct BatchTimings {
     batches: VecDeque<Batch>,
-    /// How many of them are known to be durable.
-    durable: usize,
+    /// The number of batches at the front that are known to be durable.
+    durable_count: usize,
 }
 
-impl Passages {
-    /// A batch was handed to the log, up to `position`.
-    pub fn push(&mut self, now: Instant, first: RequestId, last: RequestId, position: u64) {
-        let passage = Passage { logged: Some(now), durable: None };
-        self.batches.push_back(Batch { first, last, position, passage });
+impl BatchTimings {
+    /// Records that the requests from `first` to `last` were submitted to the WAL, ending at `position`.
+    pub fn record_submitted(&mut self, now: Instant, first: RequestId, last: RequestId, position: u64) {
+        let timings = Passage { logged: Some(now), durable: None };
+        self.batches.push_back(Batch { first, last, position, timings });
     }
 
-    /// The log is durable up to `position`.
-    pub fn settle(&mut self, now: Instant, position: u64) {
-        while let Some(batch) = self.batches.get_mut(self.durable).filter(|batch| batch.position <= position)
+    /// Records that the WAL is durable up to `position`.
+    pub fn record_durable(&mut self, now: Instant, position: u64) {
+        while let Some(batch) = self.batches.get_mut(self.durable_count)
+            && batch.position <= position
         {
-            batch.passage.durable = Some(now);
-            self.durable += 1;
+            batch.timings.durable = Some(now);
+            self.durable_count += 1;
         }
     }
 
-    /// When a request passed; nothing is known of one whose batch never reached this member's log.
-    pub fn of(&self, id: RequestId) -> Passage {
+    /// Returns the timings of a request. They are empty if this member did not submit its batch as leader.
+    pub fn get(&self, id: RequestId) -> Passage {
         let at = self.batches.partition_point(|batch| batch.last < id);
         let batch = self.batches.get(at).filter(|batch| batch.first <= id);
-        batch.map_or(Passage::default(), |batch| batch.passage)
+        batch.map_or(Passage::default(), |batch| batch.timings)
     }
 
-    /// All requests before this one have their answers.
-    pub fn forget_before(&mut self, id: RequestId) {
+    /// Discards the batches that end before the request `id`.
+    pub fn discard_before(&mut self, id: RequestId) {
         while self.batches.front().is_some_and(|batch| batch.last < id) {
             self.batches.pop_front();
-            self.durable = self.durable.saturating_sub(1);
+            self.durable_count = self.durable_count.saturating_sub(1);
         }
     }
 }
@@ -69,29 +72,33 @@ impl Passages {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::tests::fixtures::Clock;
     use std::time::Duration;
 
     #[test]
-    fn requests_share_the_times_of_their_batch() {
-        #[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
-        let start = Instant::now();
+    fn requests_share_the_timings_of_their_batch() {
+        let start = Clock::new().at(0);
         let after = |seconds| Some(start + Duration::from_secs(seconds));
-        let mut passages = Passages::default();
-        passages.push(start, RequestId(1), RequestId(4), 10);
-        passages.push(start + Duration::from_secs(1), RequestId(7), RequestId(7), 11);
-        passages.settle(start + Duration::from_secs(2), 10);
-        let check = |passages: &Passages, id, logged, durable| {
-            assert_eq!(passages.of(RequestId(id)), Passage { logged, durable }, "request {id}");
+        let mut timings = BatchTimings::default();
+        timings.record_submitted(start, RequestId(1), RequestId(4), 10);
+        timings.record_submitted(start + Duration::from_secs(1), RequestId(7), RequestId(7), 11);
+        timings.record_durable(start + Duration::from_secs(2), 10);
+        let check = |timings: &BatchTimings, id, submitted_at, durable_at| {
+            assert_eq!(
+                timings.get(RequestId(id)),
+                Passage { logged: submitted_at, durable: durable_at },
+                "request {id}"
+            );
         };
-        check(&passages, 1, after(0), after(2));
-        check(&passages, 4, after(0), after(2));
-        check(&passages, 5, None, None);
-        check(&passages, 7, after(1), None);
-        check(&passages, 8, None, None);
-        passages.forget_before(RequestId(5));
-        check(&passages, 4, None, None);
-        passages.settle(start + Duration::from_secs(3), 11);
-        check(&passages, 7, after(1), after(3));
-        assert_eq!((passages.batches.len(), passages.durable), (1, 1));
+        check(&timings, 1, after(0), after(2));
+        check(&timings, 4, after(0), after(2));
+        check(&timings, 5, None, None);
+        check(&timings, 7, after(1), None);
+        check(&timings, 8, None, None);
+        timings.discard_before(RequestId(5));
+        check(&timings, 4, None, None);
+        timings.record_durable(start + Duration::from_secs(3), 11);
+        check(&timings, 7, after(1), after(3));
+        assert_eq!((timings.batches.len(), timings.durable_count), (1, 1));
     }
 }

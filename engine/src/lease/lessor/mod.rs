@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 pub use checkpoint::NOTE_INTERVAL;
 
 use super::record::Lease;
-use crate::replica::CallId;
+use crate::replica::Caller;
 use crate::replica::message::LeaseTimes;
 use crate::request::LeaseCheckpoint;
 use crate::seeded::{self, Bug};
@@ -135,9 +135,9 @@ pub struct Lessor {
     primary: bool,
     notes: Notes,
     /// Renewals that wait for a lease's revocation, or for the end of its note.
-    waiting: BTreeMap<LeaseId, Vec<CallId>>,
+    waiting: BTreeMap<LeaseId, Vec<Caller>>,
     /// Those that wait for [`Lessor::promote`], oldest first.
-    waiting_for_primary: VecDeque<(Instant, CallId)>,
+    waiting_for_primary: VecDeque<(Instant, Caller)>,
     stats: Stats,
 }
 
@@ -182,7 +182,7 @@ impl Lessor {
     }
 
     /// A lease was revoked. Returns the renewals that waited for that.
-    pub fn on_revoked(&mut self, id: LeaseId) -> Vec<CallId> {
+    pub fn on_revoked(&mut self, id: LeaseId) -> Vec<Caller> {
         let timer = self.leases.remove(&id).unwrap_or_else(|| panic!("lease {} was revoked twice", id.0));
         if let Some(look) = timer.look {
             self.looks.remove(&(look, id));
@@ -198,7 +198,7 @@ impl Lessor {
         &mut self,
         now: Instant,
         LeaseCheckpoint { id, remaining }: LeaseCheckpoint,
-    ) -> Vec<CallId> {
+    ) -> Vec<Caller> {
         let Some(timer) = self.leases.get_mut(&id) else { return Vec::new() };
         timer.remaining = remaining;
         if remaining > 0 || !self.primary {
@@ -212,7 +212,7 @@ impl Lessor {
 
     /// This member leads now, and has applied everything that was committed before. All leases have the time that is
     /// stored, and `extend` more, since nobody knows when they were renewed last. Returns the renewals that waited.
-    pub fn promote(&mut self, now: Instant, extend: Duration) -> Vec<CallId> {
+    pub fn promote(&mut self, now: Instant, extend: Duration) -> Vec<Caller> {
         assert!(!self.primary, "promoted twice");
         self.primary = true;
         let mut lefts: Vec<(Duration, LeaseId)> =
@@ -230,7 +230,7 @@ impl Lessor {
 
     /// This member leads no more: nobody here knows when a lease runs out. Returns the renewals that waited; the next
     /// leader may have given their leases more time.
-    pub fn demote(&mut self) -> Vec<CallId> {
+    pub fn demote(&mut self) -> Vec<Caller> {
         self.primary = false;
         self.forget_notes();
         self.looks.clear();
@@ -267,17 +267,17 @@ impl Lessor {
     }
 
     /// `call` wants to hear when this member leads, or that it does not until `deadline`.
-    pub fn wait_for_primary(&mut self, call: CallId, deadline: Instant) {
+    pub fn wait_for_primary(&mut self, call: Caller, deadline: Instant) {
         self.waiting_for_primary.push_back((deadline, call));
     }
 
     /// `call` wants to hear when the lease is revoked.
-    pub fn wait_for_revoke(&mut self, id: LeaseId, call: CallId) {
+    pub fn wait_for_revoke(&mut self, id: LeaseId, call: Caller) {
         self.waiting.entry(id).or_default().push(call);
     }
 
     /// `call` wants to hear when the lease has no note any more.
-    pub fn wait_for_clear(&mut self, id: LeaseId, call: CallId) {
+    pub fn wait_for_clear(&mut self, id: LeaseId, call: Caller) {
         let waiting = self.waiting.entry(id).or_default();
         waiting.push(call);
         if waiting.len() == 1 {
@@ -286,7 +286,7 @@ impl Lessor {
     }
 
     /// The next renewal that waited too long for this member to lead.
-    pub fn poll_overdue(&mut self, now: Instant) -> Option<CallId> {
+    pub fn poll_overdue(&mut self, now: Instant) -> Option<Caller> {
         let (_, call) = self.waiting_for_primary.pop_front_if(|(deadline, _)| *deadline <= now)?;
         Some(call)
     }

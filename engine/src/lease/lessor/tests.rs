@@ -1,6 +1,7 @@
 //! The lessor on a clock that the test moves.
 
 use super::*;
+use crate::replica::CallId;
 
 const RETRY: Duration = Duration::from_secs(7);
 const EXTEND: Duration = Duration::from_secs(1);
@@ -91,8 +92,8 @@ fn a_lease_that_has_run_out_is_not_renewed() {
     world.grant(0, 1, 2);
     assert_eq!(world.renew(1999, 2), Renewal::Gone);
     assert_eq!(world.renew(2000, 1), Renewal::Later(Later::Revoked));
-    world.lessor.wait_for_revoke(LeaseId(1), CallId(9));
-    assert_eq!(world.lessor.on_revoked(LeaseId(1)), [CallId(9)]);
+    world.lessor.wait_for_revoke(LeaseId(1), Caller::Client(CallId(9)));
+    assert_eq!(world.lessor.on_revoked(LeaseId(1)), [Caller::Client(CallId(9))]);
     assert_eq!(world.renew(2000, 1), Renewal::Gone);
 }
 
@@ -176,15 +177,15 @@ fn a_new_leader_gives_all_leases_their_time_and_some_more() {
     world.grant(500, 3, 5);
     assert_eq!(world.renew(600, 1), Renewal::Later(Later::Primary));
     assert_eq!(world.lessor.seconds_left(world.at(600), LeaseId(2)), Some(600), "only a leader knows");
-    world.lessor.wait_for_primary(CallId(8), world.at(1600));
-    world.lessor.wait_for_primary(CallId(9), world.at(1700));
-    assert_eq!(world.lessor.poll_overdue(world.at(1650)), Some(CallId(8)));
+    world.lessor.wait_for_primary(Caller::Client(CallId(8)), world.at(1600));
+    world.lessor.wait_for_primary(Caller::Client(CallId(9)), world.at(1700));
+    assert_eq!(world.lessor.poll_overdue(world.at(1650)), Some(Caller::Client(CallId(8))));
     assert_eq!(world.lessor.poll_overdue(world.at(1650)), None);
     let now = world.at(2000);
-    assert_eq!(world.lessor.promote(now, EXTEND), [CallId(9)]);
+    assert_eq!(world.lessor.promote(now, EXTEND), [Caller::Client(CallId(9))]);
     assert_eq!(world.lessor.by_due(), [2, 3, 1].map(LeaseId));
     assert_eq!(world.renew(2000, 2), Renewal::Later(Later::Cleared));
-    world.lessor.wait_for_clear(LeaseId(2), CallId(7));
+    world.lessor.wait_for_clear(LeaseId(2), Caller::Client(CallId(7)));
     assert_eq!(world.note(2000), (vec![(2, 0)], 1));
     assert_eq!(world.renew(2000, 2), Renewal::Renewed(600));
     assert_eq!(world.expire_until(20_000), [(8000, 3), (13_000, 1)]);
@@ -224,8 +225,8 @@ fn the_time_left_of_long_leases_is_noted_until_they_are_renewed() {
     assert_eq!(world.note(99_999), (vec![], 0));
     assert_eq!(world.note(100_001), (vec![(2, 150)], 0), "not one that has less than the interval");
     assert_eq!(world.renew(150_000, 2), Renewal::Later(Later::Cleared));
-    world.lessor.wait_for_clear(LeaseId(2), CallId(5));
-    world.lessor.wait_for_clear(LeaseId(2), CallId(6));
+    world.lessor.wait_for_clear(LeaseId(2), Caller::Client(CallId(5)));
+    world.lessor.wait_for_clear(LeaseId(2), Caller::Client(CallId(6)));
     assert!(world.lessor.has_notes());
     assert_eq!(world.note(150_000), (vec![(2, 0)], 2));
     assert_eq!(world.renew(150_000, 2), Renewal::Renewed(250));
@@ -242,7 +243,7 @@ fn a_renewal_waits_for_a_note_that_is_under_way() {
     assert_eq!(noted, [LeaseCheckpoint { id: LeaseId(1), remaining: 500 }]);
     // Renewed now and noted then, its next leader would end it a hundred seconds early.
     assert_eq!(world.renew(100_000, 1), Renewal::Later(Later::Cleared));
-    world.lessor.wait_for_clear(LeaseId(1), CallId(5));
+    world.lessor.wait_for_clear(LeaseId(1), Caller::Client(CallId(5)));
     assert_eq!(world.lessor.poll_notes(world.at(100_000)), [], "one batch at a time");
     // Refused: whether it comes to the log is unknown, so its end is noted all the same.
     world.lessor.on_notes_answered(false);
@@ -258,9 +259,9 @@ fn whoever_waits_hears_that_this_member_leads_no_more() {
     let start = world.start;
     world.lessor.promote(start, EXTEND);
     world.grant(0, 2, 2);
-    world.lessor.wait_for_clear(LeaseId(1), CallId(5));
+    world.lessor.wait_for_clear(LeaseId(1), Caller::Client(CallId(5)));
     assert_eq!(world.renew(2000, 2), Renewal::Later(Later::Revoked));
-    world.lessor.wait_for_revoke(LeaseId(2), CallId(6));
-    assert_eq!(world.lessor.demote(), [CallId(5), CallId(6)]);
+    world.lessor.wait_for_revoke(LeaseId(2), Caller::Client(CallId(6)));
+    assert_eq!(world.lessor.demote(), [Caller::Client(CallId(5)), Caller::Client(CallId(6))]);
     assert_eq!(world.lessor.poll_notes(world.at(900_000)), []);
 }

@@ -1,319 +1,282 @@
-//! Changes of members: asked for at any member, judged and proposed by the leader one after the other, answered where
-//! they were asked for when they are applied there.
+//! Membership changes, from the client's request to the applied configuration.
 //!
-//! Like a write a change is proposed once: the leader takes each from another member once, and only those that were sent
-//! in its own term. What got lost is not asked again, and its client hears that the outcome is unknown. The leader lets a
-//! change wait until the one before it is applied, as raft demands, and then judges it by what it hears of the others;
-//! what it refuses is answered at once.
+//! A client may request a change at any member, which forwards it to the leader. Raft allows only one change
+//! at a time, so the leader queues each change until the previous one is applied. It then validates the
+//! change against the current health of the peers, and either proposes it or rejects it at once. The member
+//! that received the request responds when it has applied the change itself.
+//!
+//! Like a write, a change is proposed at most once. The leader accepts a forwarded change only once, and only
+//! if it was sent in the leader's own term. A lost change is not sent again; its client gets a timeout, which
+//! means that the outcome is unknown.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use raft::{ConfChange, ConfChangeRefusal, MemberId, ProposeError, StepError, Term};
+use raft::{ConfChange, ConfChangeRefusal, MemberId, ProposeError, Raft, StepError, Term};
 
+use super::liveness::PeerLiveness;
 use crate::apply::Answer;
 use crate::command::RequestId;
 use crate::error::ApiError;
 use crate::membership::change::Proposed;
-use crate::membership::guards::{self, Link};
-use crate::membership::{MemberChange, Roster};
+use crate::membership::{MemberChange, Roster, guards};
 use crate::mvcc::Cold;
 use crate::replica::maintenance::checkpoint_meta::Members;
-use crate::replica::message::{MemberBody, Message};
-use crate::replica::{CallId, Replica};
+use crate::replica::message::{MemberBody, Outbox};
+use crate::replica::{Config, WritableStore};
 use crate::response::Response;
 
-/// A member that has answered for so long is counted on (etcd's `HealthInterval`).
-const STEADY_AFTER: Duration = Duration::from_secs(5);
+/// Maximum number of changes that may be pending at one member, and that may be queued at the leader.
+const PENDING_MAX: usize = 64;
 
-/// Changes that wait for their turn at the leader.
-const WAITING_MAX: usize = 64;
+/// Maximum number of forwarded changes that a leader accepts in one term.
+const ACCEPTED_PER_TERM_MAX: usize = 10_000;
 
-/// Changes a leader takes from others in one term.
-const TAKEN_MAX: usize = 10_000;
-
-/// Changes under way, and what is heard of the other members.
-#[derive(Debug, Default)]
-pub struct Changes {
-    /// Asked for here and not answered.
-    asked: BTreeMap<RequestId, Asked>,
-    /// Leader: waiting for the one before to be applied.
-    waiting: VecDeque<Waiting>,
-    /// Leader: what was taken from others in this term. Their numbers are no other request's.
-    taken: (Term, BTreeSet<(u64, RequestId)>),
-    heard: BTreeMap<u64, Heard>,
-    /// Members whose connection to this one stands, and since when.
-    connected: BTreeMap<u64, Instant>,
-    messages: VecDeque<Message>,
+/// The membership changes that have been requested and not yet applied.
+#[derive(Debug)]
+pub struct ConfChanges {
+    local_id: u64,
+    learners_max: u16,
+    strict_reconfig: bool,
+    request_timeout: Duration,
+    /// The changes that were requested at this member and have no response yet.
+    local: BTreeMap<RequestId, LocalChange>,
+    /// On the leader, the changes that wait for the previous one to be applied.
+    queue: VecDeque<QueuedChange>,
+    /// On the leader, the sender and request ID of each forwarded change accepted in `accepted_term`, to
+    /// detect duplicates.
+    accepted: BTreeSet<(u64, RequestId)>,
+    accepted_term: Term,
 }
 
 #[derive(Debug)]
-struct Asked {
-    proposed: Proposed,
+struct LocalChange {
+    proposal: Proposed,
     stage: Stage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// For a leader.
+    /// The change waits for a leader.
     Unsent,
-    /// At this member, which leads, for its turn.
-    Waiting,
-    /// It is in the log, or on its way to the leader: whether it happens is open.
+    /// This member is the leader, and the change is in its queue.
+    Queued,
+    /// The change has been proposed or forwarded, so it may take effect.
     Sent,
 }
 
 #[derive(Debug)]
-struct Waiting {
-    /// Which member asked.
+struct QueuedChange {
+    /// The member at which the change was requested.
     from: u64,
     request: RequestId,
-    proposed: Proposed,
-    /// For those of others; own ones are looked after with other requests.
+    proposal: Proposed,
+    /// The deadline of a forwarded change. Local changes expire together with the other proposals.
     deadline: Option<Instant>,
 }
 
-/// Messages of a member came without a long pause between them.
-#[derive(Clone, Copy, Debug)]
-struct Heard {
-    since: Instant,
-    last: Instant,
+/// The result of [`ConfChanges::poll`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct PollOutcome {
+    /// Whether a change was proposed to Raft.
+    pub proposed: bool,
+    /// The local changes that this member rejected as leader. The replica must fail them.
+    pub rejected: Vec<(RequestId, ApiError)>,
 }
 
-impl Changes {
-    /// The next message.
-    pub fn poll_message(&mut self) -> Option<Message> {
-        self.messages.pop_front()
-    }
-
-    /// A message of another member came.
-    pub fn hear(&mut self, now: Instant, from: u64, pause_max: Duration) {
-        let heard = self.heard.entry(from).or_insert(Heard { since: now, last: now });
-        if now > heard.last + pause_max {
-            heard.since = now;
-        }
-        heard.last = now;
-    }
-
-    /// A member's connection stands, or does so no more.
-    pub fn connect(&mut self, member: u64, since: Option<Instant>) {
-        match since {
-            Some(since) => self.connected.insert(member, since),
-            None => self.connected.remove(&member),
-        };
-    }
-
-    /// What is heard of a member. Followers have nothing to say to each other, so to one that has just begun to lead their
-    /// connections tell for how long they have been there, as in etcd.
-    pub fn link(&self, now: Instant, member: u64, pause_max: Duration) -> Link {
-        let Some(heard) = self.heard.get(&member) else { return Link::Down };
-        let since = self.connected.get(&member).map_or(heard.since, |since| heard.since.min(*since));
-        if now > heard.last + pause_max {
-            Link::Down
-        } else if now >= since + STEADY_AFTER {
-            Link::Steady
-        } else {
-            Link::Young
+impl ConfChanges {
+    pub fn new(config: &Config) -> ConfChanges {
+        ConfChanges {
+            local_id: config.member,
+            learners_max: config.learners_max,
+            strict_reconfig: config.strict_reconfig,
+            request_timeout: config.request_timeout,
+            local: BTreeMap::new(),
+            queue: VecDeque::new(),
+            accepted: BTreeSet::new(),
+            accepted_term: Term(0),
         }
     }
 
-    /// The one among `members` that has not been silent for longest.
-    pub fn heard_longest(
-        &self,
-        now: Instant,
-        members: impl Iterator<Item = u64>,
-        pause_max: Duration,
-    ) -> Option<u64> {
-        let up = members.filter(|member| self.link(now, *member, pause_max) != Link::Down);
-        up.min_by_key(|member| self.heard[member].since)
+    /// Returns whether the limit on pending local changes has been reached.
+    pub fn is_full(&self) -> bool {
+        self.local.len() >= PENDING_MAX
     }
 
-    /// Puts a message behind the others.
-    pub fn send(&mut self, message: Message) {
-        self.messages.push_back(message);
+    /// Adds a change that was requested at this member.
+    pub fn submit(&mut self, request: RequestId, change: MemberChange) {
+        let proposal = Proposed { change, request: Some(request), learners_max: self.learners_max };
+        self.local.insert(request, LocalChange { proposal, stage: Stage::Unsent });
     }
 
-    /// Whether this member's own name is on its way.
+    /// Returns whether a change that publishes this member's name and client URLs is pending.
     pub fn is_publishing(&self) -> bool {
-        let publishes = |asked: &Asked| matches!(asked.proposed.change, MemberChange::Publish { .. });
-        self.asked.values().any(publishes)
+        self.local.values().any(|local| matches!(local.proposal.change, MemberChange::Publish { .. }))
     }
 
-    /// The request has its answer.
-    pub fn forget(&mut self, request: RequestId) {
-        self.asked.remove(&request);
+    /// Returns whether `request` is a pending local change that has been proposed or forwarded.
+    pub fn was_sent(&self, request: RequestId) -> bool {
+        self.local.get(&request).is_some_and(|local| local.stage == Stage::Sent)
     }
 
-    /// Gives a request up; true if it is a change that therefore never happens.
+    /// Forgets `request`, which has received its response. It need not be a membership change.
+    pub fn on_completed(&mut self, request: RequestId) {
+        self.local.remove(&request);
+    }
+
+    /// Takes `request` out of the queue. Returns true if it is a change that has not been sent, and so is
+    /// certain to have no effect.
     pub fn withdraw(&mut self, request: RequestId) -> bool {
-        let is_here = self.asked.get(&request).is_some_and(|asked| asked.stage != Stage::Sent);
-        if is_here {
-            self.waiting.retain(|waiting| waiting.request != request);
+        let is_unsent = self.local.get(&request).is_some_and(|local| local.stage != Stage::Sent);
+        if is_unsent {
+            self.queue.retain(|queued| queued.request != request);
         }
-        is_here
+        is_unsent
     }
-}
 
-impl Replica {
-    /// Asks for a change of one member. Its answer comes as one [`Event::Answer`](crate::replica::Event::Answer), with all members
-    /// after it, and after it was applied here.
+    /// Queues a change that a peer forwarded to the leader of `term`, unless it is a duplicate or this member
+    /// is not that leader.
     ///
-    /// Errors: it is refused and has no effect.
-    pub fn change_member(
+    /// # Errors
+    ///
+    /// Returns [`StepError::Malformed`] if the change cannot be decoded.
+    pub fn on_forwarded(
         &mut self,
         now: Instant,
-        call: CallId,
-        change: MemberChange,
-    ) -> Result<(), ApiError> {
-        if self.stopping || self.is_removed() {
-            return Err(ApiError::Stopped);
+        (from, request): (u64, RequestId),
+        term: Term,
+        change: &ConfChange,
+        raft: &Raft,
+        outbox: &mut Outbox,
+    ) -> Result<(), StepError> {
+        let proposal = Proposed::decode(change).ok_or(StepError::Malformed)?;
+        if !raft.is_leader() || term != raft.term() {
+            return Ok(());
         }
-        if self.changes.asked.len() >= WAITING_MAX {
-            return Err(ApiError::TooManyRequests);
+        if self.accepted_term != term {
+            self.accepted_term = term;
+            self.accepted.clear();
         }
-        let request = self.proposals.expect(call, now + self.config.request_timeout);
-        let proposed = Proposed { change, request: Some(request), learners_max: self.config.learners_max };
-        self.changes.asked.insert(request, Asked { proposed, stage: Stage::Unsent });
+        if self.accepted.contains(&(from, request)) {
+            return Ok(());
+        }
+        if self.accepted.len() >= ACCEPTED_PER_TERM_MAX || self.queue.len() >= PENDING_MAX {
+            outbox.send_membership(
+                from,
+                MemberBody::Refused { number: request.0, error: ApiError::TooManyRequests },
+            );
+            return Ok(());
+        }
+        self.accepted.insert((from, request));
+        let proposal = Proposed { request: Some(request), ..proposal };
+        self.queue.push_back(QueuedChange {
+            from,
+            request,
+            proposal,
+            deadline: Some(now + self.request_timeout),
+        });
         Ok(())
     }
 
-    /// The members as of the last applied entry.
-    pub fn roster(&self) -> &Roster {
-        self.store.roster()
-    }
-
-    /// Index of the newest configuration change in force.
-    pub fn conf_index(&self) -> u64 {
-        self.conf_index
-    }
-
-    /// How often the roster has changed since the start. After one a member goes once more through those that its last checkpoint
-    /// lacks, although the newest configuration is in force from the beginning.
-    pub fn roster_changes(&self) -> u64 {
-        self.roster_changes
-    }
-
-    /// Whether a majority of the voters was heard so lately that none of them can have another leader yet, unless its
-    /// messages took long.
-    pub(crate) fn hears_majority(&self, now: Instant) -> bool {
-        let since = now.checked_sub(self.pause_max() / 2);
-        let hears = |voter: &MemberId| {
-            let heard = self.changes.heard.get(&voter.0);
-            voter.0 == self.config.member || heard.is_some_and(|heard| Some(heard.last) >= since)
-        };
-        let voters = &self.raft.conf_state().voters;
-        voters.iter().filter(|voter| hears(voter)).count() > voters.len() / 2
-    }
-
-    /// Longest pause between two messages of a member that is not down.
-    pub(crate) fn pause_max(&self) -> Duration {
-        self.config.raft.election_ticks * self.config.heartbeat
-    }
-
-    /// Passes on what was asked here, and, while leading, proposes the next change.
-    pub(crate) fn pump_changes(&mut self, now: Instant) {
-        self.publish_self(now);
-        if self.raft.is_leader() {
-            self.queue_own();
-            self.propose_changes(now);
-        } else {
-            self.leave_queue();
-            self.send_changes();
+    /// On the leader, validates and proposes the next queued change. On any other member, forwards the local
+    /// changes.
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        raft: &mut Raft,
+        members: &Roster,
+        liveness: &PeerLiveness,
+        outbox: &mut Outbox,
+    ) -> PollOutcome {
+        let mut outcome = PollOutcome::default();
+        if !raft.is_leader() {
+            self.clear_queue();
+            self.forward_local(raft, outbox);
+            return outcome;
         }
-        if self.is_removed() {
-            self.refuse_everything();
-        }
-    }
-
-    /// What was asked for at the leader itself.
-    fn queue_own(&mut self) {
-        let own = self.config.member;
-        let Changes { asked, waiting, .. } = &mut self.changes;
-        for (&request, asked) in asked.iter_mut().filter(|(_, asked)| asked.stage == Stage::Unsent) {
-            asked.stage = Stage::Waiting;
-            let proposed = asked.proposed.clone();
-            waiting.push_back(Waiting { from: own, request, proposed, deadline: None });
-        }
-    }
-
-    /// This member leads no more: what waited here may go to the next leader, and others hear that time is up.
-    fn leave_queue(&mut self) {
-        let Changes { asked, waiting, .. } = &mut self.changes;
-        for Waiting { request, .. } in waiting.drain(..) {
-            if let Some(own) = asked.get_mut(&request).filter(|own| own.stage == Stage::Waiting) {
-                own.stage = Stage::Unsent;
-            }
-        }
-    }
-
-    fn send_changes(&mut self) {
-        if !self.raft.takes_proposals() {
-            return;
-        }
-        let (Some(leader), term) = (self.raft.leader(), self.raft.term()) else { return };
-        let Changes { asked, messages, .. } = &mut self.changes;
-        for (request, asked) in asked.iter_mut().filter(|(_, asked)| asked.stage == Stage::Unsent) {
-            asked.stage = Stage::Sent;
-            let change = asked.proposed.encode();
-            let body = MemberBody::Change { term, number: request.0, change };
-            messages.push_back(Message::Member { from: self.config.member, to: leader.0, body });
-        }
-    }
-
-    fn propose_changes(&mut self, now: Instant) {
-        while self.raft.takes_conf_changes()
-            && let Some(next) = self.changes.waiting.pop_front()
+        self.enqueue_local();
+        while raft.takes_conf_changes()
+            && let Some(next) = self.queue.pop_front()
         {
-            let own = next.from == self.config.member;
             if next.deadline.is_some_and(|deadline| deadline <= now) {
                 continue;
             }
-            match self.propose_change(now, &next.proposed) {
+            let is_local = next.from == self.local_id;
+            match self.validate_and_propose(now, &next.proposal, raft, members, liveness) {
                 Ok(()) => {
-                    self.proposals.were_made = true;
-                    if let Some(asked) = self.changes.asked.get_mut(&next.request).filter(|_| own) {
-                        asked.stage = Stage::Sent;
+                    outcome.proposed = true;
+                    if let Some(local) = self.local.get_mut(&next.request).filter(|_| is_local) {
+                        local.stage = Stage::Sent;
                     }
                 }
-                Err(error) => self.refuse_change(next.from, next.request, error),
+                Err(error) if is_local => outcome.rejected.push((next.request, error)),
+                Err(error) => {
+                    outbox.send_membership(next.from, MemberBody::Refused { number: next.request.0, error })
+                }
+            }
+        }
+        outcome
+    }
+
+    fn enqueue_local(&mut self) {
+        for (&request, local) in self.local.iter_mut().filter(|(_, local)| local.stage == Stage::Unsent) {
+            local.stage = Stage::Queued;
+            let proposal = local.proposal.clone();
+            self.queue.push_back(QueuedChange { from: self.local_id, request, proposal, deadline: None });
+        }
+    }
+
+    /// Empties the queue after leadership was lost. Local changes go to the next leader. Forwarded changes
+    /// are dropped and time out at their sender.
+    fn clear_queue(&mut self) {
+        for QueuedChange { request, .. } in self.queue.drain(..) {
+            if let Some(local) = self.local.get_mut(&request).filter(|local| local.stage == Stage::Queued) {
+                local.stage = Stage::Unsent;
             }
         }
     }
 
-    fn refuse_change(&mut self, from: u64, request: RequestId, error: ApiError) {
-        if from == self.config.member {
-            return self.refuse(request, error);
+    fn forward_local(&mut self, raft: &Raft, outbox: &mut Outbox) {
+        let Some(leader) = raft.leader().filter(|_| raft.takes_proposals()) else { return };
+        for (request, local) in self.local.iter_mut().filter(|(_, local)| local.stage == Stage::Unsent) {
+            local.stage = Stage::Sent;
+            let change = local.proposal.encode();
+            outbox.send_membership(
+                leader.0,
+                MemberBody::Change { term: raft.term(), number: request.0, change },
+            );
         }
-        let body = MemberBody::Refused { number: request.0, error };
-        self.changes.messages.push_back(Message::Member { from: self.config.member, to: from, body });
     }
 
-    /// Tells the leader that this member's disk has no room. Older versions take it for a refusal of nothing.
-    pub(crate) fn tell_lack(&mut self, to: u64) {
-        let body = MemberBody::Refused { number: 0, error: ApiError::NoSpace };
-        self.changes.messages.push_back(Message::Member { from: self.config.member, to, body });
-    }
-
-    fn propose_change(&mut self, now: Instant, proposed: &Proposed) -> Result<(), ApiError> {
-        let change = &proposed.change;
+    fn validate_and_propose(
+        &self,
+        now: Instant,
+        proposal: &Proposed,
+        raft: &mut Raft,
+        members: &Roster,
+        liveness: &PeerLiveness,
+    ) -> Result<(), ApiError> {
+        let change = &proposal.change;
         if let MemberChange::Promote(id) = change {
-            match self.raft.is_in_sync(MemberId(*id)) {
+            match raft.is_in_sync(MemberId(*id)) {
                 None => return Err(ApiError::MemberNotFound),
                 Some(false) => return Err(ApiError::LearnerNotReady),
                 Some(true) => {}
             }
         }
-        if self.config.strict_reconfig {
-            let link = |id| self.changes.link(now, id, self.pause_max());
-            guards::check(self.store.roster(), self.config.member, change, link)?;
+        if self.strict_reconfig {
+            guards::check(members, self.local_id, change, |id| liveness.health(now, id))?;
         }
-        let limits = Proposed { learners_max: self.config.learners_max, ..proposed.clone() };
-        match self.raft.propose_conf_change(&limits.encode()) {
+        // The entry carries the leader's limit on learners, so that every member applies the change in the
+        // same way.
+        let proposal = Proposed { learners_max: self.learners_max, ..proposal.clone() };
+        match raft.propose_conf_change(&proposal.encode()) {
             Ok(_) => Ok(()),
             Err(ProposeError::TooManyRequests) => Err(ApiError::TooManyRequests),
-            Err(ProposeError::Refused(refusal)) => Err(match refusal {
+            Err(ProposeError::Refused(reason)) => Err(match reason {
                 ConfChangeRefusal::LastVoter => ApiError::NotEnoughStartedMembers,
-                // Only a new member is added under an id that is there.
+                // Raft treats adding an existing ID as a promotion. For an `Add`, it means that the member
+                // exists.
                 ConfChangeRefusal::AlreadyVoter => ApiError::MemberExists,
                 ConfChangeRefusal::LearnerNotReady if matches!(change, MemberChange::Add(_)) => {
                     ApiError::MemberExists
@@ -321,110 +284,109 @@ impl Replica {
                 ConfChangeRefusal::LearnerNotReady => ApiError::LearnerNotReady,
                 ConfChangeRefusal::ZeroId => ApiError::MemberNotFound,
             }),
-            Err(error) => unreachable!("{error:?} of a change that would be taken"),
-        }
-    }
-
-    /// A message about members arrived.
-    pub(crate) fn on_member_message(
-        &mut self,
-        now: Instant,
-        from: u64,
-        body: MemberBody,
-    ) -> Result<(), StepError> {
-        match body {
-            MemberBody::Change { term, number, change } => {
-                let proposed = Proposed::decode(&change).ok_or(StepError::Malformed)?;
-                self.on_change(now, from, term, number, proposed);
+            Err(error) => {
+                unreachable!("Raft was ready for a configuration change but rejected it with {error:?}")
             }
-            // No request has this number.
-            MemberBody::Refused { number: 0, error: ApiError::NoSpace } => self.on_lack(now, from),
-            MemberBody::Refused { number, error } => {
-                let request = RequestId(number);
-                if self.changes.asked.get(&request).is_some_and(|asked| asked.stage == Stage::Sent) {
-                    self.refuse(request, error);
-                }
-            }
-            // Whoever was removed is told so whatever it says.
-            MemberBody::Question => {}
-            MemberBody::Removed => self.belonging.on_told_removed(),
         }
-        Ok(())
+    }
+}
+
+/// Applies committed membership changes, and tracks which of them Raft's configuration already includes.
+#[derive(Debug)]
+pub struct ActiveConf {
+    /// The index of the newest change that Raft's configuration includes.
+    index: u64,
+    /// The number of changes applied since the process started, including replayed ones.
+    applied_count: u64,
+}
+
+impl ActiveConf {
+    pub fn new(index: u64) -> ActiveConf {
+        ActiveConf { index, applied_count: 0 }
     }
 
-    fn on_change(&mut self, now: Instant, from: u64, term: Term, number: u64, proposed: Proposed) {
-        if !self.raft.is_leader() || term != self.raft.term() {
-            return;
-        }
-        let (of_term, taken) = &mut self.changes.taken;
-        if *of_term != term {
-            (*of_term, *taken) = (term, BTreeSet::new());
-        }
-        let request = RequestId(number);
-        if taken.contains(&(from, request)) {
-            return;
-        }
-        if taken.len() >= TAKEN_MAX || self.changes.waiting.len() >= WAITING_MAX {
-            return self.refuse_change(from, request, ApiError::TooManyRequests);
-        }
-        taken.insert((from, request));
-        let proposed = Proposed { request: Some(request), ..proposed };
-        let deadline = Some(now + self.config.request_timeout);
-        self.changes.waiting.push_back(Waiting { from, request, proposed, deadline });
+    pub fn index(&self) -> u64 {
+        self.index
     }
 
-    /// Applies a change. For raft it is made once: one behind which another was made in an earlier life is passed over,
-    /// because going back to an older configuration, even for a moment, could let two majorities decide. Names and URLs
-    /// are state like any other, and are as of the last applied entry.
+    /// Sets the index for a configuration that comes from a snapshot instead of an entry.
+    pub fn set_index(&mut self, index: u64) {
+        self.index = index;
+    }
+
+    pub fn applied_count(&self) -> u64 {
+        self.applied_count
+    }
+
+    /// Applies the change in the entry at `index`, and returns the result for its caller. `proposal` is the
+    /// decoded form of `change`.
     ///
-    /// `proposed` is what `change` says. Returns the answer for whoever asked.
-    pub(crate) fn configure(
+    /// Raft sees each change only once. After a restart it begins with the newest configuration, and replayed
+    /// changes are not passed to it: returning to an older configuration, even briefly, could allow two
+    /// disjoint quorums. The stored names and URLs are ordinary state, and always correspond to the last
+    /// applied entry.
+    ///
+    /// # Errors
+    ///
+    /// Returns the cache miss if an index page must be loaded first. The call must then be repeated.
+    pub fn apply(
         &mut self,
         index: u64,
         change: &ConfChange,
-        proposed: &Proposed,
+        proposal: &Proposed,
+        store: &mut WritableStore,
+        raft: &mut Raft,
     ) -> Result<Answer, Cold> {
-        if let Err(error) = self.store.roster().check(&proposed.change, proposed.learners_max) {
+        if let Err(error) = store.roster().check(&proposal.change, proposal.learners_max) {
             return Ok(Err(error));
         }
-        let is_new = index > self.conf_index;
-        let current = self.raft.conf_state();
+        let is_new = index > self.index;
+        let current = raft.conf_state();
         let conf_state = if is_new { current.after(change) } else { current.clone() };
-        let members = Members { conf_state, index: self.conf_index.max(index) };
-        self.store.put_members(&members.encode())?;
-        self.store.change_members(&proposed.change)?;
-        self.roster_changes += 1;
+        store.put_members(&Members { conf_state, index: self.index.max(index) }.encode())?;
+        store.change_members(&proposal.change)?;
+        self.applied_count += 1;
         if is_new {
-            self.conf_index = index;
-            self.raft.apply_conf_change(change);
+            self.index = index;
+            raft.apply_conf_change(change);
         }
-        let members = self.store.roster().members().cloned().collect();
-        Ok(Ok(Response::Members { revision: self.store.revision(), members }))
+        let members = store.roster().members().cloned().collect();
+        Ok(Ok(Response::Members { revision: store.revision(), members }))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::tests::fixtures::{Clock, active_peers, config, leader};
 
-    /// After `move-leader`, and after any election, changes of members were refused for five seconds: "unhealthy cluster".
     #[test]
-    fn a_new_leader_counts_on_those_whose_connections_have_stood_for_long() {
-        #[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
-        let (begun, pause_max) = (Instant::now(), Duration::from_secs(1));
-        let at = |seconds| begun + Duration::from_secs(seconds);
-        let mut changes = Changes::default();
-        changes.connect(2, Some(at(0)));
-        assert_eq!(changes.link(at(10), 2, pause_max), Link::Down, "it has never said anything");
-        for member in [2, 3] {
-            changes.hear(at(10), member, pause_max);
+    fn leader_accepts_a_forwarded_change_once_and_only_in_its_own_term() {
+        let (now, raft, mut outbox) = (Clock::new().at(0), leader(), Outbox::new(1));
+        let mut changes = ConfChanges::new(&config());
+        let change =
+            Proposed { change: MemberChange::Remove(3), request: Some(RequestId(7)), learners_max: 1 }
+                .encode();
+        for (term, queued) in [(Term(raft.term().0 - 1), 0), (raft.term(), 1), (raft.term(), 1)] {
+            changes.on_forwarded(now, (2, RequestId(7)), term, &change, &raft, &mut outbox).unwrap();
+            assert_eq!(changes.queue.len(), queued);
         }
-        let links = |changes: &Changes, now| [2, 3].map(|member| changes.link(now, member, pause_max));
-        assert_eq!(links(&changes, at(10)), [Link::Steady, Link::Young]);
-        assert_eq!(links(&changes, at(12)), [Link::Down, Link::Down]);
-        changes.hear(at(13), 2, pause_max);
-        assert_eq!(changes.link(at(13), 2, pause_max), Link::Steady);
-        changes.connect(2, None);
-        assert_eq!(changes.link(at(13), 2, pause_max), Link::Young);
+    }
+
+    #[test]
+    fn leader_rejects_invalid_changes_and_proposes_one_at_a_time() {
+        let (now, mut raft, mut outbox) = (Clock::new().at(0), leader(), Outbox::new(1));
+        let mut changes = ConfChanges::new(&Config { strict_reconfig: false, ..config() });
+        changes.submit(RequestId(1), MemberChange::Promote(9));
+        changes.submit(RequestId(2), MemberChange::Remove(2));
+        changes.submit(RequestId(3), MemberChange::Remove(3));
+        let members = Roster::of_ids(raft.conf_state(), &[]);
+        let outcome = changes.poll(now, &mut raft, &members, &active_peers(now, &[2, 3]), &mut outbox);
+        assert_eq!(
+            outcome,
+            PollOutcome { proposed: true, rejected: vec![(RequestId(1), ApiError::MemberNotFound)] }
+        );
+        assert!(!changes.withdraw(RequestId(2)), "a proposed change may still take effect");
+        assert!(changes.withdraw(RequestId(3)), "a queued change can be withdrawn");
     }
 }

@@ -1,96 +1,176 @@
-//! A leader whose own disk has stalled.
+//! Decides when a leader should transfer leadership because of its own disk.
 //!
-//! It is in nobody's way: it commits through the others, and a linearizable read needs no disk. As a follower it would be worse
-//! off, because it would not be told of commits that it has not acknowledged, and its clients would wait. So it leads on, until
-//! what its disk owes fills half of what raft lets wait, or until the disk has no room, which does not pass by itself. Then
-//! it holds the others up, and one of them takes over. They are asked in turn: who has no room either does not want to lead.
-//! When all have none, the alarm says so, and it leads on.
+//! A leader with a stalled disk can still commit through its followers, and linearizable reads need no disk,
+//! so at first it stays leader. As a follower it would be worse off: it would not learn of commits that it
+//! has not acknowledged, and its clients would wait. It transfers leadership when one of these conditions has
+//! lasted for an election timeout:
+//!
+//! - The WAL has not caught up with a committed entry, and the pending entries have reached half of
+//!   `uncommitted_bytes_max`.
+//! - The disk is full, which does not resolve itself.
+//! - The unwritten history has been at three quarters of its limit or more, without shrinking, for three
+//!   election timeouts. This is checked separately because the WAL may be on another disk.
+//!
+//! The voters are tried one after another, because a member whose disk is full declines. If every disk is
+//! full, the leader raises the NOSPACE alarm and stays leader.
 
 use std::time::{Duration, Instant};
 
-use raft::LogIndex;
+use raft::{LogIndex, MemberId, Raft};
 
-use crate::replica::Replica;
+use super::leader_transfer::choose_transferee;
+use super::liveness::PeerLiveness;
+use crate::replica::Config;
 
-/// The history may be stuck for so many times as long as others may be silent.
-const STUCK_PAUSES: u32 = 3;
+/// Number of election timeouts after which history writes that make no progress count as stalled. With a
+/// shorter time the disk might merely be slow, and the peers' disks are probably no faster.
+const HISTORY_STALL_ELECTION_TIMEOUTS: u32 = 3;
 
-/// What the leader's disk owes.
-#[derive(Debug, Default)]
-pub struct Bottleneck {
-    /// Committed then, and not durable here yet.
-    owed: Option<(Instant, LogIndex)>,
-    /// Who was asked to take over, and when the last of them was; or until when nobody is.
-    asked: Vec<u64>,
-    asked_at: Option<Instant>,
-    /// Since when this member leads.
-    leads_since: Option<Instant>,
-    /// Since when the history is far behind and nothing of it was written. The log may have another disk.
-    stuck_since: Option<Instant>,
-    /// Bytes of it that were not written then.
-    unwritten: usize,
+/// The state of the local disk, as input to [`DiskStallMonitor::poll`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskStatus {
+    /// Since when the WAL, the history or a checkpoint has been waiting for disk space.
+    pub full_since: Option<Instant>,
+    /// Whether this member's NOSPACE alarm is active.
+    pub has_no_space_alarm: bool,
+    pub unwritten_history_bytes: usize,
 }
 
-impl Bottleneck {
-    /// Since when this member leads, if it does.
-    pub fn leads_since(&self) -> Option<Instant> {
-        self.leads_since
+/// Watches the disk of a leader, and picks a transferee when the disk holds up the cluster.
+#[derive(Debug)]
+pub struct DiskStallMonitor {
+    election_timeout: Duration,
+    uncommitted_bytes_max: u64,
+    history_unwritten_max: usize,
+    /// This is `None` while the member is not the leader.
+    tenure: Option<Tenure>,
+}
+
+/// The observations made since this member became the leader.
+#[derive(Debug)]
+struct Tenure {
+    since: Instant,
+    /// A committed index that is not yet durable locally, and when it was first observed.
+    wal_lag: Option<(Instant, LogIndex)>,
+    /// Since when the unwritten history has been near its limit without shrinking.
+    history_stuck_since: Option<Instant>,
+    /// The unwritten history, in bytes, when it was last observed near its limit.
+    unwritten_bytes: usize,
+    /// The voters that have been tried in the current round of transfers.
+    tried: Vec<u64>,
+    /// The time from which the wait for the next transfer is measured.
+    wait_from: Instant,
+}
+
+impl DiskStallMonitor {
+    pub fn new(config: &Config) -> DiskStallMonitor {
+        DiskStallMonitor {
+            election_timeout: config.election_timeout(),
+            uncommitted_bytes_max: config.raft.uncommitted_bytes_max,
+            history_unwritten_max: config.history_unwritten_max,
+            tenure: None,
+        }
+    }
+
+    /// Returns since when this member has been the leader, as of the last poll.
+    pub fn leader_since(&self) -> Option<Instant> {
+        self.tenure.as_ref().map(|tenure| tenure.since)
+    }
+
+    /// Checks the disk on a timer tick. Returns the voter to which leadership should now be transferred, if
+    /// any.
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        raft: &Raft,
+        disk: &DiskStatus,
+        liveness: &PeerLiveness,
+    ) -> Option<MemberId> {
+        if !raft.is_leader() {
+            self.tenure = None;
+            return None;
+        }
+        let tenure = self.tenure.get_or_insert_with(|| Tenure {
+            since: now,
+            wal_lag: None,
+            history_stuck_since: None,
+            unwritten_bytes: 0,
+            tried: Vec::new(),
+            wait_from: now,
+        });
+
+        let (durable, committed) = (raft.durable_index(), raft.commit_index());
+        let earlier_lag = tenure.wal_lag.filter(|(_, index)| durable < *index);
+        tenure.wal_lag = (durable < committed).then(|| earlier_lag.unwrap_or((now, committed)));
+        let is_half_full = 2 * raft.pending_bytes() >= self.uncommitted_bytes_max;
+        let wal_stalled_at = tenure.wal_lag.map(|(since, _)| since).filter(|_| is_half_full);
+
+        // The WAL may still have preallocated space when the store has none, so a full disk is a separate
+        // condition.
+        let full_at = disk.full_since.filter(|_| !disk.has_no_space_alarm);
+
+        let unwritten = disk.unwritten_history_bytes;
+        let is_stuck = 4 * unwritten >= 3 * self.history_unwritten_max
+            && unwritten >= std::mem::replace(&mut tenure.unwritten_bytes, unwritten)
+            && !disk.has_no_space_alarm;
+        tenure.history_stuck_since = is_stuck.then(|| tenure.history_stuck_since.unwrap_or(now));
+        let history_stalled_at = tenure
+            .history_stuck_since
+            .map(|since| since + HISTORY_STALL_ELECTION_TIMEOUTS * self.election_timeout);
+
+        let stalled_at = [wal_stalled_at, full_at, history_stalled_at].into_iter().flatten().min()?;
+        if now < tenure.wait_from.max(stalled_at) + self.election_timeout {
+            return None;
+        }
+        let transferee = choose_transferee(now, raft, liveness, &tenure.tried);
+        if let Some(transferee) = transferee {
+            tenure.tried.push(transferee.0);
+            tenure.wait_from = now;
+        } else if !tenure.tried.is_empty() {
+            // Every voter has been tried. Writes wait during a transfer, so pause before the next round.
+            tenure.tried.clear();
+            tenure.wait_from = now + transfer_round_time(raft, self.election_timeout);
+        }
+        transferee
     }
 }
 
-impl Replica {
-    /// Hands leadership over if this member's disk has become the cluster's bottleneck.
-    pub(crate) fn relieve_disk(&mut self, now: Instant) {
-        let (durable, committed) = (self.raft.durable_index(), self.raft.commit_index());
-        if !self.raft.is_leader() {
-            self.bottleneck = Bottleneck::default();
-            return;
-        }
-        let leads_since = *self.bottleneck.leads_since.get_or_insert(now);
-        let owed = self.bottleneck.owed.filter(|(_, index)| durable < *index);
-        self.bottleneck.owed = (durable < committed).then(|| owed.unwrap_or((now, committed)));
-        let is_filling = 2 * self.raft.pending_bytes() >= self.config.raft.uncommitted_bytes_max;
-        let stalled = self.bottleneck.owed.map(|(since, _)| since).filter(|_| is_filling);
-        // The log may have room that it laid out before, and the store none.
-        let lacks_room = self.reserve.wanted_since().filter(|_| !self.has_raised_no_space());
-        let unwritten = self.store.history().unwritten_bytes();
-        let is_stuck = 4 * unwritten >= 3 * self.config.history_unwritten_max
-            && unwritten >= std::mem::replace(&mut self.bottleneck.unwritten, unwritten)
-            && !self.has_raised_no_space();
-        let stuck_since = self.bottleneck.stuck_since.unwrap_or(now);
-        self.bottleneck.stuck_since = is_stuck.then_some(stuck_since);
-        // Less, and it may be a slow disk that still moves: others have the same.
-        let store_stalled = self.bottleneck.stuck_since.map(|since| since + STUCK_PAUSES * self.pause_max());
-        let reasons = [stalled, lacks_room, store_stalled];
-        let Some(since) = reasons.into_iter().flatten().min() else { return };
-        // Should nobody take over, it is tried again after as long a time.
-        let since = self.bottleneck.asked_at.unwrap_or(leads_since).max(since);
-        if now < since + self.pause_max() {
-            return;
-        }
-        let mut asked = std::mem::take(&mut self.bottleneck.asked);
-        match self.hand_over_to(now, |voter| !asked.contains(&voter)) {
-            Some(to) => {
-                asked.push(to);
-                self.bottleneck.asked_at = Some(now);
-            }
-            // Nobody could write if they were asked all the time.
-            None if !asked.is_empty() => {
-                asked.clear();
-                self.bottleneck.asked_at = Some(now + self.round());
-            }
-            None => {}
-        }
-        self.bottleneck.asked = asked;
+/// Returns how long a leader needs to try a transfer to each of the other voters.
+pub fn transfer_round_time(raft: &Raft, election_timeout: Duration) -> Duration {
+    election_timeout * raft.conf_state().voters.len() as u32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, active_peers, config, follower, leader};
+
+    /// Polls once per second for ten seconds with both peers active. Returns the second and the transferee of
+    /// each transfer.
+    fn transfers(clock: &Clock, raft: &Raft, disk: DiskStatus) -> Vec<(u64, u64)> {
+        let mut monitor = DiskStallMonitor::new(&config());
+        let poll = |second| {
+            let now = clock.at(second * 1000);
+            monitor.poll(now, raft, &disk, &active_peers(now, &[2, 3])).map(|to| (second, to.0))
+        };
+        (0..10).filter_map(poll).collect()
     }
 
-    /// How long it takes to ask all others.
-    pub(crate) fn round(&self) -> Duration {
-        self.pause_max() * self.raft.conf_state().voters.len() as u32
+    #[test]
+    fn leader_with_a_full_disk_tries_each_voter_and_then_pauses() {
+        let clock = Clock::new();
+        let full = DiskStatus { full_since: Some(clock.at(0)), ..DiskStatus::default() };
+        assert_eq!(transfers(&clock, &leader(), full), [(1, 2), (2, 3), (7, 2), (8, 3)]);
+        assert!(transfers(&clock, &leader(), DiskStatus { has_no_space_alarm: true, ..full }).is_empty());
+        assert!(transfers(&clock, &follower(), full).is_empty());
     }
 
-    /// Whether a message asks this member to lead although its disk has no room.
-    pub(crate) fn declines(&self, message: &raft::Message) -> bool {
-        matches!(message.payload, raft::Payload::TimeoutNow) && self.lacks_room()
+    #[test]
+    fn stuck_history_causes_a_transfer_after_four_election_timeouts() {
+        let clock = Clock::new();
+        let stuck =
+            DiskStatus { unwritten_history_bytes: config().history_unwritten_max, ..DiskStatus::default() };
+        assert_eq!(transfers(&clock, &leader(), stuck), [(4, 2), (5, 3)]);
+        assert!(transfers(&clock, &leader(), DiskStatus::default()).is_empty());
     }
 }

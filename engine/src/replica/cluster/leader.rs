@@ -1,71 +1,85 @@
-//! Who leads, and what a change of that means for those who wait here.
+//! Detects leader changes, and keeps the leader statistics that etcd's errors and metrics need.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use raft::MemberId;
+use raft::{MemberId, Raft};
 
 use crate::error::ApiError;
-use crate::replica::{Config, Replica};
-use crate::seeded::{self, Bug};
+use crate::replica::Config;
 
-/// The leader as this member last heard.
-#[derive(Debug, Default)]
-pub struct Leadership {
+/// The most recently observed leader.
+#[derive(Debug)]
+pub struct LeaderTracker {
+    local_id: MemberId,
+    election_timeout: Duration,
     leader: Option<MemberId>,
-    /// When it became known.
-    since: Option<Instant>,
-    /// Heartbeats of this member that left too late.
-    heartbeats_late: u64,
+    /// When a new leader was last observed.
+    elected_at: Option<Instant>,
+    late_heartbeat_count: u64,
 }
 
-impl Leadership {
-    /// Why a request that was proposed, and begun at `begun`, may have come to nothing. etcd's
-    /// `parseProposeCtxErr`: two election timeouts before the leader was elected, the one before it was failing.
-    pub fn explain_timeout(&self, config: &Config, begun: Instant) -> ApiError {
-        let failing = 2 * config.raft.election_ticks * config.heartbeat;
-        match self.since {
-            Some(elected) if begun < elected && begun + failing > elected => ApiError::TimeoutLeaderFailed,
+impl LeaderTracker {
+    pub fn new(config: &Config) -> LeaderTracker {
+        LeaderTracker {
+            local_id: config.raft_id(),
+            election_timeout: config.election_timeout(),
+            leader: None,
+            elected_at: None,
+            late_heartbeat_count: 0,
+        }
+    }
+
+    /// Records Raft's current leader. Returns true if there is one and it differs from the previous
+    /// observation.
+    pub fn observe(&mut self, now: Instant, leader: Option<MemberId>) -> bool {
+        let is_new = std::mem::replace(&mut self.leader, leader) != leader && leader.is_some();
+        if is_new {
+            self.elected_at = Some(now);
+        }
+        is_new
+    }
+
+    /// Returns the error for a proposed request that was admitted at `admitted_at` and has timed out.
+    ///
+    /// As in etcd's `parseProposeCtxErr`, the previous leader is assumed to have been failing during the two
+    /// election timeouts before the current one was elected.
+    pub fn timeout_error(&self, admitted_at: Instant) -> ApiError {
+        match self.elected_at {
+            Some(elected_at)
+                if admitted_at < elected_at && admitted_at + 2 * self.election_timeout > elected_at =>
+            {
+                ApiError::TimeoutLeaderFailed
+            }
             _ => ApiError::Timeout,
         }
     }
+
+    /// Records that two or more ticks were due at once. On a leader, this counts as one late heartbeat per
+    /// peer.
+    pub fn on_late_tick(&mut self, raft: &Raft) {
+        if raft.is_leader() {
+            let peers = raft.conf_state().members().filter(|member| *member != self.local_id);
+            self.late_heartbeat_count += peers.count() as u64;
+        }
+    }
+
+    pub fn late_heartbeat_count(&self) -> u64 {
+        self.late_heartbeat_count
+    }
 }
 
-impl Replica {
-    /// Heartbeats that this member sent too late when it led, one for each other member: what etcd counts.
-    pub fn heartbeats_late(&self) -> u64 {
-        self.leadership.heartbeats_late
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, config};
 
-    /// Two heartbeats or more were due at once.
-    pub(crate) fn on_late_tick(&mut self) {
-        if self.raft.is_leader() {
-            let own = MemberId(self.config.member);
-            let others = self.raft.conf_state().members().filter(|member| *member != own);
-            self.leadership.heartbeats_late += others.count() as u64;
-        }
-    }
-
-    /// Notices a new leader, and whether this member may decide over leases.
-    ///
-    /// Only a leader that has applied an entry of its own term, and so all that was committed before, knows all leases
-    /// and may let them run out.
-    pub(crate) fn follow_leadership(&mut self, now: Instant) {
-        let leader = self.raft.leader();
-        if leader != self.leadership.leader {
-            self.leadership.leader = leader;
-            if leader.is_some() {
-                self.leadership.since = Some(now);
-                self.ask_new_leader(now);
-                self.renewals.leader_changed();
-            }
-        }
-        let leads = self.raft.is_leader() && self.applies.published().term == self.raft.term().0;
-        match (leads, self.lessor.is_primary()) {
-            (true, false) => self.become_primary(now),
-            (false, true) if !seeded::is(Bug::ExpireUnled) => self.resign_primary(),
-            _ => {}
-        }
-        self.settle_handovers(now);
-        self.pump_renewals(now);
+    #[test]
+    fn only_requests_from_shortly_before_an_election_blame_the_previous_leader() {
+        let (clock, mut tracker) = (Clock::new(), LeaderTracker::new(&config()));
+        assert!(tracker.observe(clock.at(5000), Some(MemberId(2))));
+        assert!(!tracker.observe(clock.at(6000), Some(MemberId(2))));
+        assert!(!tracker.observe(clock.at(7000), None));
+        let errors = [3000, 3001, 5000].map(|millis| tracker.timeout_error(clock.at(millis)));
+        assert_eq!(errors, [ApiError::Timeout, ApiError::TimeoutLeaderFailed, ApiError::Timeout]);
     }
 }

@@ -1,78 +1,106 @@
-//! Leadership goes to another member: because a client wants it to, or because this one ends.
+//! Leader transfers (Raft thesis, section 3.10): the `MoveLeader` calls that wait for one, and the choice of
+//! a transferee when the leader shuts down or its disk stalls.
 
 use std::time::Instant;
 
-use raft::{MemberId, TransferError};
+use raft::{MemberId, Raft, TransferError};
 
+use super::liveness::PeerLiveness;
 use crate::error::ApiError;
-use crate::replica::{CallId, Event, Replica};
+use crate::replica::event::EventQueue;
+use crate::replica::{Caller, Event};
 
-/// Clients that may wait for another leader at a time.
-const WAITING_MAX: usize = 64;
+/// Maximum number of calls that may wait for a transfer at the same time.
+const PENDING_MAX: usize = 64;
 
-/// Who waits for a member to lead.
+/// The calls that wait for a particular member to become the leader.
 #[derive(Debug, Default)]
-pub struct Handover {
-    waiting: Vec<Waiting>,
+pub struct LeaderTransfers {
+    pending: Vec<PendingTransfer>,
 }
 
 #[derive(Debug)]
-struct Waiting {
-    call: CallId,
+struct PendingTransfer {
+    call: Caller,
     to: MemberId,
     deadline: Instant,
 }
 
-impl Replica {
-    /// Hands leadership to the member `to`. The call hears by [`Event::Go`] when that one leads, or by [`Event::Refused`]
-    /// when it does not take over. Meanwhile writes wait, for an election timeout at most.
-    ///
-    /// Errors: nothing happens.
-    pub fn move_leader(&mut self, now: Instant, call: CallId, to: u64) -> Result<(), ApiError> {
-        if self.handover.waiting.len() >= WAITING_MAX {
+impl LeaderTransfers {
+    /// Starts a transfer to the member `to`. [`LeaderTransfers::poll`] later reports the outcome to `call`.
+    pub fn begin(
+        &mut self,
+        call: Caller,
+        to: MemberId,
+        deadline: Instant,
+        raft: &mut Raft,
+    ) -> Result<(), ApiError> {
+        if self.pending.len() >= PENDING_MAX {
             return Err(ApiError::TooManyRequests);
         }
-        let to = MemberId(to);
-        self.raft.transfer(to).map_err(|error| match error {
+        raft.transfer(to).map_err(|error| match error {
             TransferError::NotLeader { .. } => ApiError::NotLeader,
             TransferError::NotAVoter => ApiError::BadLeaderTransferee,
         })?;
-        let deadline = now + self.config.request_timeout;
-        self.handover.waiting.push(Waiting { call, to, deadline });
+        self.pending.push(PendingTransfer { call, to, deadline });
         Ok(())
     }
 
-    /// This member is about to end: if it leads, the voter that it has heard for longest takes over, as in etcd. Gives that
-    /// one's id; the driver lets it happen before it calls [`Replica::stop`].
-    pub fn hand_over(&mut self, now: Instant) -> Option<u64> {
-        self.hand_over_to(now, |_| true)
-    }
-
-    /// The same to one of those `who` may lead.
-    pub(crate) fn hand_over_to(&mut self, now: Instant, who: impl Fn(u64) -> bool) -> Option<u64> {
-        let own = self.config.member;
-        let voters = self.raft.conf_state().voters.iter().map(|voter| voter.0);
-        let voters = voters.filter(|voter| *voter != own && who(*voter));
-        let to = self.changes.heard_longest(now, voters, self.pause_max())?;
-        self.raft.transfer(MemberId(to)).ok().map(|()| to)
-    }
-
-    /// Tells those whose member leads, and those whose member will not.
-    pub(crate) fn settle_handovers(&mut self, now: Instant) {
-        let leader = self.raft.leader();
-        // Writes wait as long as the transfer is under way.
-        let is_decided = self.raft.takes_proposals();
-        let events = &mut self.events;
-        self.handover.waiting.retain(|&Waiting { call, to, deadline }| {
-            let event = match leader {
-                Some(leader) if leader == to => Event::Go { call },
-                _ if is_decided || deadline <= now => {
-                    Event::Refused { call, error: ApiError::TimeoutLeaderTransfer }
-                }
-                _ => return true,
-            };
-            events.push_back(event);
+    /// Resumes the calls whose transferee is now the leader, and fails those whose transfer has ended
+    /// otherwise or timed out.
+    pub fn poll(&mut self, now: Instant, raft: &Raft, events: &mut EventQueue) {
+        // Raft accepts no proposals during a transfer or an election.
+        let has_ended = raft.takes_proposals();
+        self.pending.retain(|&PendingTransfer { call, to, deadline }| {
+            if raft.leader() == Some(to) {
+                events.push_back(Event::Go { call });
+            } else if has_ended || deadline <= now {
+                events.push_back(Event::Refused { call, error: ApiError::TimeoutLeaderTransfer });
+            } else {
+                return true;
+            }
             false
         });
+    }
+}
+
+/// Returns the other voter that has been active for longest and is not in `excluded`.
+pub fn choose_transferee(
+    now: Instant,
+    raft: &Raft,
+    liveness: &PeerLiveness,
+    excluded: &[u64],
+) -> Option<MemberId> {
+    let voters = raft.conf_state().voters.iter().map(|voter| voter.0);
+    liveness.longest_active(now, voters.filter(|voter| !excluded.contains(voter))).map(MemberId)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, active_peers, client, follower, leader, take_outcomes};
+
+    #[test]
+    fn transfer_needs_a_leader_and_a_voter_and_fails_at_its_deadline() {
+        let (clock, mut raft, mut events) = (Clock::new(), leader(), EventQueue::new());
+        let mut transfers = LeaderTransfers::default();
+        let mut begin = |to, raft: &mut Raft| transfers.begin(client(1), MemberId(to), clock.at(100), raft);
+        assert_eq!(begin(2, &mut follower()), Err(ApiError::NotLeader));
+        assert_eq!(begin(9, &mut raft), Err(ApiError::BadLeaderTransferee));
+        assert_eq!(begin(2, &mut raft), Ok(()));
+        transfers.poll(clock.at(99), &raft, &mut events);
+        assert!(events.is_empty());
+        transfers.poll(clock.at(100), &raft, &mut events);
+        assert_eq!(take_outcomes(&mut events), [(client(1), Err(ApiError::TimeoutLeaderTransfer))]);
+    }
+
+    #[test]
+    fn transferee_is_the_longest_active_voter_that_is_not_excluded() {
+        let (clock, raft) = (Clock::new(), leader());
+        let mut liveness = active_peers(clock.at(0), &[3]);
+        liveness.on_message(clock.at(500), 2);
+        assert_eq!(choose_transferee(clock.at(600), &raft, &liveness, &[]), Some(MemberId(3)));
+        assert_eq!(choose_transferee(clock.at(600), &raft, &liveness, &[3]), Some(MemberId(2)));
+        assert_eq!(choose_transferee(clock.at(2000), &raft, &liveness, &[]), None);
     }
 }

@@ -1,126 +1,126 @@
-//! Whether this member belongs to the cluster: it tells the others its name, finds out that it was removed, and then
-//! serves nobody.
+//! This member's own place in the cluster: publishing its name and client URLs, and detecting its removal.
 //!
-//! That it was removed it learns by applying the entry, or is told by any member that has, whatever it says to one. Who
-//! has no vote says nothing by itself, and asks.
+//! A member learns of its removal by applying the entry, or from a peer that has applied it. Such a peer
+//! responds to every message of a removed member with a notification. A removed voter that missed the entry
+//! eventually starts an election and so triggers that response. A learner or a recovering member never starts
+//! one, so it sends an explicit probe instead.
 
 use std::time::{Duration, Instant};
 
-use raft::MemberId;
+use raft::{MemberId, Raft};
 
-use crate::error::ApiError;
-use crate::membership::MemberChange;
-use crate::replica::message::{MemberBody, Message};
-use crate::replica::{CallId, Replica};
+use crate::membership::{MemberChange, Roster};
+use crate::replica::Config;
+use crate::replica::message::{MemberBody, Message, Outbox};
 
-/// How often a member tries to publish itself.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Minimum time between two attempts to publish the name and client URLs.
+const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What this member knows of that.
-#[derive(Debug, Default)]
-pub struct Belonging {
-    /// It does not belong to the cluster any more.
+/// This member's attributes, and what it knows about its own membership.
+#[derive(Debug)]
+pub struct LocalMember {
+    id: u64,
+    name: String,
+    client_urls: Vec<String>,
+    /// How long a non-voting member may go without a message from a leader before it probes its peers.
+    probe_interval: Duration,
     removed: bool,
-    /// When it tried last to publish itself.
-    published_at: Option<Instant>,
-    /// When somebody last said that it leads.
-    led_at: Option<Instant>,
-    /// When this member asked last whether it is one.
-    doubted_at: Option<Instant>,
+    publish_attempted_at: Option<Instant>,
+    leader_seen_at: Option<Instant>,
+    /// When the last probe was sent. Before the first probe, the time of the first timer tick.
+    probed_at: Option<Instant>,
 }
 
-impl Belonging {
-    /// A message of another member came.
-    pub fn hear(&mut self, now: Instant, message: &Message) {
-        if message.is_from_leader() {
-            self.led_at = Some(now);
+impl LocalMember {
+    pub fn new(config: &Config) -> LocalMember {
+        LocalMember {
+            id: config.member,
+            name: config.name.clone(),
+            client_urls: config.client_urls.clone(),
+            probe_interval: 2 * config.election_timeout(),
+            removed: false,
+            publish_attempted_at: None,
+            leader_seen_at: None,
+            probed_at: None,
         }
     }
 
-    /// A member says that this one was removed. Ids do not come back, so it stays true.
-    pub fn on_told_removed(&mut self) {
+    pub fn is_removed(&self) -> bool {
+        self.removed
+    }
+
+    /// Records that this member has been removed. That is final, because member IDs are never reused.
+    pub fn mark_removed(&mut self) {
         self.removed = true;
     }
+
+    pub fn on_message(&mut self, now: Instant, message: &Message) {
+        if message.is_from_leader() {
+            self.leader_seen_at = Some(now);
+        }
+    }
+
+    /// Returns whether `members` records this member's current name and client URLs.
+    pub fn is_published(&self, members: &Roster) -> bool {
+        members
+            .get(self.id)
+            .is_some_and(|stored| stored.name == self.name && stored.client_urls == self.client_urls)
+    }
+
+    /// Returns the change that publishes this member's name and client URLs, if `members` has outdated ones
+    /// and an attempt is due.
+    pub fn poll_publish(&mut self, now: Instant, members: &Roster) -> Option<MemberChange> {
+        let is_due = self.publish_attempted_at.is_none_or(|at| now >= at + PUBLISH_RETRY_INTERVAL);
+        if !is_due || members.get(self.id).is_none() || self.is_published(members) {
+            return None;
+        }
+        self.publish_attempted_at = Some(now);
+        Some(MemberChange::Publish {
+            id: self.id,
+            name: self.name.clone(),
+            client_urls: self.client_urls.clone(),
+        })
+    }
+
+    /// Probes all peers if this member cannot vote and has had no message from a leader for two election
+    /// timeouts. It may have been removed without learning of it.
+    pub fn probe_membership(&mut self, now: Instant, raft: &Raft, outbox: &mut Outbox) {
+        let cannot_vote = !raft.conf_state().is_voter(MemberId(self.id)) || raft.is_recovering();
+        let probed_at = *self.probed_at.get_or_insert(now);
+        let silent_since = self.leader_seen_at.map_or(probed_at, |seen_at| seen_at.max(probed_at));
+        if !cannot_vote || now < silent_since + self.probe_interval || self.removed {
+            return;
+        }
+        self.probed_at = Some(now);
+        for peer in raft.conf_state().members().filter(|peer| peer.0 != self.id) {
+            outbox.send_membership(peer.0, MemberBody::Question);
+        }
+    }
 }
 
-impl Replica {
-    /// Whether this member was removed from the cluster. It answers clients no more, and others only so that they can go
-    /// on without it; the driver gives it a second for that, as etcd does, and ends it.
-    pub fn is_removed(&self) -> bool {
-        self.belonging.removed
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, config, follower, take_messages};
+
+    #[test]
+    fn outdated_name_is_published_at_most_once_per_second() {
+        let (clock, members) = (Clock::new(), Roster::of_ids(follower().conf_state(), &[]));
+        let mut local = LocalMember::new(&Config { name: "renamed".into(), ..config() });
+        let attempts = [0, 999, 1000].map(|millis| local.poll_publish(clock.at(millis), &members).is_some());
+        assert_eq!(attempts, [true, false, true]);
     }
 
-    /// Another member does not let this one in any more because it was removed.
-    pub fn on_told_removed(&mut self) {
-        self.belonging.on_told_removed();
-    }
-
-    /// Whether this member has no vote, as of the last applied entry.
-    pub fn is_learner(&self) -> bool {
-        self.store.roster().get(self.config.member).is_some_and(|own| own.is_learner)
-    }
-
-    /// Whether the cluster knows this member by the name and the client URLs that it has now.
-    pub fn is_self_published(&self) -> bool {
-        let own = self.store.roster().get(self.config.member);
-        own.is_some_and(|own| own.name == self.config.name && own.client_urls == self.config.client_urls)
-    }
-
-    /// A member tells its name and where clients reach it, unless the others know.
-    pub(crate) fn publish_self(&mut self, now: Instant) {
-        let config = &self.config;
-        let is_due = self.belonging.published_at.is_none_or(|at| now >= at + RETRY_AFTER);
-        if !is_due || self.store.roster().get(config.member).is_none() {
-            return;
+    #[test]
+    fn only_a_non_voter_probes_its_peers_after_two_election_timeouts() {
+        let (clock, raft) = (Clock::new(), follower());
+        for (id, expected) in [(1, [0, 0, 0]), (4, [0, 0, 3])] {
+            let (mut local, mut outbox) = (LocalMember::new(&Config::new(0xc1, id, 7)), Outbox::new(id));
+            let probes = [0, 1999, 2000].map(|millis| {
+                local.probe_membership(clock.at(millis), &raft, &mut outbox);
+                take_messages(&mut outbox).len()
+            });
+            assert_eq!(probes, expected, "member {id}");
         }
-        if self.is_self_published() || self.raft.leader().is_none() || self.changes.is_publishing() {
-            return;
-        }
-        let (id, name, client_urls) = (config.member, config.name.clone(), config.client_urls.clone());
-        self.belonging.published_at = Some(now);
-        // What is refused is tried again.
-        let _ = self.change_member(now, CallId::NOBODY, MemberChange::Publish { id, name, client_urls });
-    }
-
-    /// Whoever does not vote and hears no leader may have been removed without knowing it; a voter asks with every election.
-    pub(crate) fn doubt_membership(&mut self, now: Instant) {
-        let own = MemberId(self.config.member);
-        let asks = !self.raft.conf_state().is_voter(own) || self.raft.is_recovering();
-        let patience = 2 * self.pause_max();
-        // From its start on, or the last time it asked.
-        let since = *self.belonging.doubted_at.get_or_insert(now);
-        let led_at = self.belonging.led_at.unwrap_or(since);
-        if !asks || now < led_at.max(since) + patience || self.belonging.removed {
-            return;
-        }
-        self.belonging.doubted_at = Some(now);
-        for to in self.raft.conf_state().members().filter(|to| *to != own) {
-            let body = MemberBody::Question;
-            self.changes.send(Message::Member { from: own.0, to: to.0, body });
-        }
-    }
-
-    /// Whoever is not a member any more is told so; true if the sender is none.
-    pub(crate) fn is_from_removed(&mut self, from: u64) -> bool {
-        let removed = self.store.roster().is_removed(from);
-        if removed {
-            let body = MemberBody::Removed;
-            self.changes.send(Message::Member { from: self.config.member, to: from, body });
-        }
-        removed
-    }
-
-    /// Notices, once it is to be seen, that this member does not belong to the cluster any more.
-    pub(crate) fn note_removal(&mut self) {
-        self.belonging.removed |= self.store.roster().is_removed(self.config.member);
-    }
-
-    /// Whoever waits here waits for nothing.
-    pub(crate) fn refuse_everything(&mut self) {
-        for request in self.proposals.all_waiting() {
-            self.refuse(request, ApiError::Stopped);
-        }
-        self.reads.refuse_all(ApiError::Stopped, &mut self.events);
-        self.renewals.refuse_all(ApiError::Stopped, &mut self.events);
     }
 }

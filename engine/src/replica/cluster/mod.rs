@@ -1,16 +1,47 @@
-//! REWRITE: describe this module.
+//! The components that track the cluster: its membership, its leader, and which peers are active.
+//!
+//! Raft itself knows only member IDs and votes. These components add etcd's behaviour around it: validation
+//! of membership changes, publication of names and URLs, detection of this member's removal, and leader
+//! transfers. The stored membership is in [`crate::membership`].
 
-// Changes of members on their way to the log.
-pub(crate) mod conf_change;
+pub mod conf_change;
+pub mod disk_stall;
+pub mod leader;
+pub mod leader_transfer;
+pub mod liveness;
+pub mod local_member;
 
-// Whether this member is one.
-pub(crate) mod local_member;
+use super::Config;
+use conf_change::{ActiveConf, ConfChanges};
+use disk_stall::DiskStallMonitor;
+use leader::LeaderTracker;
+use leader_transfer::LeaderTransfers;
+use liveness::PeerLiveness;
+use local_member::LocalMember;
 
-// Who leads, and what that means for those who wait.
-pub(crate) mod leader;
+/// The cluster components of one replica.
+#[derive(Debug)]
+pub struct Cluster {
+    pub active_conf: ActiveConf,
+    pub conf_changes: ConfChanges,
+    pub liveness: PeerLiveness,
+    pub local_member: LocalMember,
+    pub leader: LeaderTracker,
+    pub leader_transfers: LeaderTransfers,
+    pub disk_stall: DiskStallMonitor,
+}
 
-// Leadership for somebody else.
-pub(crate) mod leader_transfer;
-
-// A leader whose disk has stalled.
-pub(crate) mod disk_stall;
+impl Cluster {
+    /// Creates the components for a member whose Raft configuration includes the changes up to `conf_index`.
+    pub fn new(config: &Config, conf_index: u64) -> Cluster {
+        Cluster {
+            active_conf: ActiveConf::new(conf_index),
+            conf_changes: ConfChanges::new(config),
+            liveness: PeerLiveness::new(config),
+            local_member: LocalMember::new(config),
+            leader: LeaderTracker::new(config),
+            leader_transfers: LeaderTransfers::default(),
+            disk_stall: DiskStallMonitor::new(config),
+        }
+    }
+}

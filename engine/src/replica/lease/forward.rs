@@ -1,291 +1,375 @@
-//! Leases at a member that does not lead: it asks the one that does, as often as it takes.
+//! Forwards lease renewals and TTL queries to the leader, and serves the forwarded requests there.
 //!
-//! Asking twice does no harm, so a question that got no answer is repeated, and goes to a new leader at once. At the
-//! leader a question may have to wait like a client's own renewal; there it is a call of the replica's own.
+//! Lease requests are idempotent, so a request without a response is simply repeated, and it is sent to a new
+//! leader at once. On the leader, a peer's request may have to wait just like a local client's. It then waits
+//! as an internal call of the replica.
 //!
-//! That there is no such lease is said only by a leader that has made sure, by a round of reads, that it is one: its
-//! successor may have granted the lease while it was cut off. (etcd 3.6 does not ask, and its client takes the lease
-//! for lost.)
+//! A leader reports that a lease does not exist only after a read index round has confirmed that it is still
+//! the leader. Otherwise a partitioned leader could deny a lease that its successor has granted. (etcd 3.6
+//! does not check this, and its client then considers the lease lost.)
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use raft::MemberId;
 
+use super::Authority;
+use super::expiry::LeaseExpiry;
 use crate::error::ApiError;
 use crate::lease::lessor::{Later, Renewal};
-use crate::replica::message::{LeaseBody, LeaseTimes, Message};
-use crate::replica::{CallId, Event, ReadStart, Replica};
+use crate::replica::event::EventQueue;
+use crate::replica::message::{LeaseBody, LeaseTimes, Outbox};
+use crate::replica::{Caller, Config, Event, InternalCall};
 use crate::types::LeaseId;
 
-/// How long a question may go without an answer before it is repeated.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// How long a forwarded request may go without a response before it is sent again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Questions of other members that wait, at most; more are left to be repeated.
+/// Maximum number of peer requests that may wait on the leader. Further ones are dropped, and their senders
+/// repeat them.
 const WAITING_MAX: usize = 10_000;
 
-/// Questions under way, asked and answered.
+/// The lease requests that this member has forwarded, and those that wait for it as the leader.
 #[derive(Debug)]
-pub struct Renewals {
-    asked: BTreeMap<u64, Asked>,
-    next: u64,
-    /// Questions of others that wait for something.
-    waiting: BTreeMap<CallId, Question>,
-    /// Who asked them, and under which number.
-    askers: BTreeSet<(u64, u64)>,
-    /// Leases that nobody knows here, by the read that tells whether it counts; and who asked.
-    doubted: BTreeMap<CallId, (CallId, LeaseId)>,
-    next_call: CallId,
-    /// Calls of our own that may look again.
-    ready: Vec<CallId>,
-    messages: VecDeque<Message>,
+pub struct LeaseForwarder {
+    local_id: MemberId,
+    request_timeout: Duration,
+    /// The local requests that wait for the leader's response, by request ID.
+    forwarded: BTreeMap<u64, ForwardedRequest>,
+    next_request_id: u64,
+    /// The peer requests that cannot be served yet, by the internal call that waits on their behalf.
+    waiting: BTreeMap<Caller, PeerRequest>,
+    /// The sender and request ID of each entry in `waiting`, to detect repeated requests.
+    waiting_ids: BTreeSet<(u64, u64)>,
+    /// The leadership checks in flight, each with the call that waits for it and that call's lease.
+    checks: BTreeMap<Caller, (Caller, LeaseId)>,
+    next_internal_id: u64,
+    /// The internal calls to resume in the next iteration.
+    ready: Vec<Caller>,
 }
 
-/// What the leader was asked, or will be.
 #[derive(Debug)]
-struct Asked {
-    call: CallId,
-    id: LeaseId,
+struct ForwardedRequest {
+    call: Caller,
+    lease: LeaseId,
     renew: bool,
     deadline: Instant,
-    /// When it was sent last, if the leader is still the same.
+    /// When the request was last sent to the current leader.
     sent_at: Option<Instant>,
 }
 
-/// What another member asked.
+/// A lease request that a peer has forwarded to this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Question {
-    from: u64,
-    number: u64,
-    id: LeaseId,
-    renew: bool,
+pub struct PeerRequest {
+    pub from: u64,
+    pub request_id: u64,
+    pub lease: LeaseId,
+    /// Whether to renew the lease, or only to report its TTL.
+    pub renew: bool,
 }
 
-impl Renewals {
-    /// None yet; numbers count up from `first`, which no other start comes near.
-    pub fn new(first: u64) -> Renewals {
-        Renewals {
-            asked: BTreeMap::new(),
-            next: first,
+/// Instructs the replica to start a linearizable read for this caller, to confirm that the member is still
+/// the leader. The outcome goes to [`LeaseForwarder::wake`] or [`LeaseForwarder::on_failed`].
+#[derive(Clone, Copy, Debug)]
+pub struct LeadershipCheck(pub Caller);
+
+impl LeaseForwarder {
+    /// Creates an idle forwarder. Request IDs count up from `first_request_id`, which must be far from the
+    /// IDs of every other process run.
+    pub fn new(config: &Config, first_request_id: u64) -> LeaseForwarder {
+        LeaseForwarder {
+            local_id: config.raft_id(),
+            request_timeout: config.request_timeout,
+            forwarded: BTreeMap::new(),
+            next_request_id: first_request_id,
             waiting: BTreeMap::new(),
-            askers: BTreeSet::new(),
-            doubted: BTreeMap::new(),
-            next_call: CallId::OWN,
+            waiting_ids: BTreeSet::new(),
+            checks: BTreeMap::new(),
+            next_internal_id: 0,
             ready: Vec::new(),
-            messages: VecDeque::new(),
         }
     }
 
-    /// The next message.
-    pub fn poll_message(&mut self) -> Option<Message> {
-        self.messages.pop_front()
-    }
-
-    /// Another leader is to be asked.
-    pub fn leader_changed(&mut self) {
-        self.asked.values_mut().for_each(|asked| asked.sent_at = None);
-    }
-
-    /// No question will be answered here any more.
-    pub fn refuse_all(&mut self, error: ApiError, events: &mut VecDeque<Event>) {
-        let asked = std::mem::take(&mut self.asked);
-        events.extend(asked.into_values().map(|Asked { call, .. }| Event::Refused { call, error }));
-    }
-
-    /// A call of the replica's own has news.
-    pub fn wake(&mut self, call: CallId) {
-        self.ready.push(call);
-    }
-
-    /// A call of the replica's own comes to nothing; its asker asks again.
-    pub fn forget(&mut self, call: CallId) {
-        self.take(call);
-        // It finds that this member does not lead, or asks once more.
-        if self.doubted.contains_key(&call) {
-            self.ready.push(call);
-        }
-    }
-
-    /// Has another member's question wait, as a call of the replica's own. `None` if it waits already, for it is repeated until
-    /// it is answered, or if too many do.
-    fn wait(&mut self, question: Question) -> Option<CallId> {
-        let is_new = self.waiting.len() < WAITING_MAX && self.askers.insert((question.from, question.number));
-        is_new.then(|| {
-            let call = self.own_call();
-            self.waiting.insert(call, question);
-            call
-        })
-    }
-
-    /// A question that waited waits no more.
-    fn take(&mut self, call: CallId) -> Option<Question> {
-        let question = self.waiting.remove(&call)?;
-        self.askers.remove(&(question.from, question.number));
-        Some(question)
-    }
-
-    fn own_call(&mut self) -> CallId {
-        let call = self.next_call;
-        self.next_call = CallId(call.0 + 1);
-        call
-    }
-
-    /// Whether the next turn has something to do.
-    pub fn has_work(&self) -> bool {
-        !self.ready.is_empty()
-    }
-}
-
-impl Replica {
-    /// Asks the leader how long a lease has left, and to renew it if `renew`. The call hears by [`Event::Lease`], by
-    /// [`Event::Go`] if this member leads meanwhile and should be asked itself, or by [`Event::Refused`].
-    pub(crate) fn ask_leader(&mut self, now: Instant, call: CallId, id: LeaseId, renew: bool) {
-        let number = self.renewals.next;
-        self.renewals.next += 1;
-        let deadline = now + self.config.request_timeout;
-        self.renewals.asked.insert(number, Asked { call, id, renew, deadline, sent_at: None });
-    }
-
-    /// Sends what is to be asked, gives up on what took too long, and goes on with others' questions.
-    pub(crate) fn pump_renewals(&mut self, now: Instant) {
-        for call in std::mem::take(&mut self.renewals.ready) {
-            if let Some(question) = self.renewals.take(call) {
-                self.answer_question(now, question);
-            }
-            if let Some((asker, id)) = self.renewals.doubted.remove(&call) {
-                self.settle_doubt(now, asker, id);
+    /// Makes `call` wait until `blocker` no longer prevents the renewal of `lease`.
+    #[must_use]
+    pub fn wait(
+        &mut self,
+        now: Instant,
+        lease: LeaseId,
+        blocker: Later,
+        call: Caller,
+        leases: &mut LeaseExpiry,
+    ) -> Option<LeadershipCheck> {
+        match blocker {
+            Later::Primary => leases.wait_for_primary(now, call),
+            Later::Revoked => leases.lessor_mut().wait_for_revoke(lease, call),
+            Later::Cleared => leases.lessor_mut().wait_for_clear(lease, call),
+            Later::Leader => self.forward(now, call, lease, true),
+            Later::Confirmed => {
+                let check = self.new_internal_call();
+                self.checks.insert(check, (call, lease));
+                return Some(LeadershipCheck(check));
             }
         }
-        if self.renewals.asked.is_empty() {
+        None
+    }
+
+    /// Queues a request for the leader to report the TTL of `lease`, after renewing it if `renew` is set.
+    ///
+    /// `call` receives [`Event::Lease`] with the result, [`Event::Resume`] if this member becomes the leader
+    /// and can serve the request itself, or [`Event::Failed`].
+    pub fn forward(&mut self, now: Instant, call: Caller, lease: LeaseId, renew: bool) {
+        let request =
+            ForwardedRequest { call, lease, renew, deadline: now + self.request_timeout, sent_at: None };
+        self.forwarded.insert(self.next_request_id, request);
+        self.next_request_id += 1;
+    }
+
+    /// Sends the forwarded requests that are new or due for a retry, and fails those that have timed out.
+    pub fn send_requests(
+        &mut self,
+        now: Instant,
+        leader: Option<MemberId>,
+        outbox: &mut Outbox,
+        events: &mut EventQueue,
+    ) {
+        if self.forwarded.is_empty() {
             return;
         }
-        let own = MemberId(self.config.member);
-        let leader = self.raft.leader();
-        let Renewals { asked, messages, .. } = &mut self.renewals;
-        asked.retain(|&number, asked| {
-            if leader == Some(own) {
-                self.events.push_back(Event::Go { call: asked.call });
+        self.forwarded.retain(|&request_id, request| {
+            if leader == Some(self.local_id) {
+                events.push_back(Event::Go { call: request.call });
                 return false;
             }
-            if now >= asked.deadline {
+            if now >= request.deadline {
                 let error = if leader.is_none() { ApiError::NoLeader } else { ApiError::Timeout };
-                self.events.push_back(Event::Refused { call: asked.call, error });
+                events.push_back(Event::Refused { call: request.call, error });
                 return false;
             }
             if let Some(leader) = leader
-                && asked.sent_at.is_none_or(|at| now >= at + RETRY_AFTER)
+                && request.sent_at.is_none_or(|at| now >= at + RETRY_INTERVAL)
             {
-                asked.sent_at = Some(now);
-                let body = LeaseBody::Question { id: asked.id, renew: asked.renew };
-                messages.push_back(Message::Lease { from: own.0, to: leader.0, number, body });
+                request.sent_at = Some(now);
+                outbox.send_lease(
+                    leader.0,
+                    request_id,
+                    LeaseBody::Question { id: request.lease, renew: request.renew },
+                );
             }
             true
         });
     }
 
-    pub(crate) fn on_lease_question(
+    /// Makes every forwarded request due to be sent to the new leader.
+    pub fn on_new_leader(&mut self) {
+        self.forwarded.values_mut().for_each(|request| request.sent_at = None);
+    }
+
+    /// Passes the leader's response to the call that waits for it.
+    pub fn on_response(&mut self, request_id: u64, times: Option<LeaseTimes>, events: &mut EventQueue) {
+        if let Some(ForwardedRequest { call, .. }) = self.forwarded.remove(&request_id) {
+            events.push_back(Event::Lease { call, times });
+        }
+    }
+
+    /// Fails every forwarded request with `error`.
+    pub fn fail_all(&mut self, error: ApiError, events: &mut EventQueue) {
+        let forwarded = std::mem::take(&mut self.forwarded);
+        events.extend(forwarded.into_values().map(|request| Event::Refused { call: request.call, error }));
+    }
+
+    /// Responds to a peer's request, or makes it wait. A member that is not the leader ignores the request.
+    #[must_use]
+    pub fn on_request(
         &mut self,
         now: Instant,
-        from: u64,
-        number: u64,
-        id: LeaseId,
-        renew: bool,
-    ) {
-        if self.raft.is_leader() {
-            self.answer_question(now, Question { from, number, id, renew });
+        request: PeerRequest,
+        authority: Authority,
+        leases: &mut LeaseExpiry,
+        outbox: &mut Outbox,
+    ) -> Option<LeadershipCheck> {
+        if authority == Authority::NotLeader {
+            return None;
         }
+        self.serve(now, request, authority, leases, outbox)
     }
 
-    fn answer_question(&mut self, now: Instant, question: Question) {
-        let Question { from, number, id, renew } = question;
-        let later = if !self.lessor.is_primary() {
-            Later::Primary
-        } else if !renew {
-            match self.lessor.times(now, id) {
-                // One that has just been granted may have taken effect elsewhere and not here.
-                None => {
-                    if let Some(call) = self.renewals.wait(question) {
-                        self.doubt(now, call, id);
-                    }
-                }
-                times => self.tell(from, number, times),
-            }
-            return;
+    fn serve(
+        &mut self,
+        now: Instant,
+        request: PeerRequest,
+        authority: Authority,
+        leases: &mut LeaseExpiry,
+        outbox: &mut Outbox,
+    ) -> Option<LeadershipCheck> {
+        let result = if !leases.lessor().is_primary() {
+            Err(Later::Primary)
+        } else if request.renew {
+            renewal_result(leases.renew(now, request.lease, authority))
         } else {
-            match self.lease_renew(now, id) {
-                Renewal::Renewed(ttl) => {
-                    return self.tell(from, number, Some(LeaseTimes { granted: ttl, left: ttl }));
-                }
-                Renewal::Gone => return self.tell(from, number, None),
-                Renewal::Later(later) => later,
-            }
+            // A lease that was just granted may have been applied by the peer but not yet by this member.
+            leases.lessor().times(now, request.lease).map(Some).ok_or(Later::Confirmed)
         };
-        if self.raft.is_leader()
-            && let Some(call) = self.renewals.wait(question)
-        {
-            self.lease_wait(now, id, later, call);
-        }
-    }
-
-    fn tell(&mut self, to: u64, number: u64, times: Option<LeaseTimes>) {
-        let (from, body) = (self.config.member, LeaseBody::Answer(times));
-        self.renewals.messages.push_back(Message::Lease { from, to, number, body });
-    }
-
-    /// Asks whether this member still leads before it says that there is no such lease.
-    pub(crate) fn doubt(&mut self, now: Instant, call: CallId, id: LeaseId) {
-        let read = self.renewals.own_call();
-        self.renewals.doubted.insert(read, (call, id));
-        if self.read_index(now, read) == ReadStart::Ready {
-            self.renewals.wake(read);
-        }
-    }
-
-    /// It was said who leads.
-    fn settle_doubt(&mut self, now: Instant, call: CallId, id: LeaseId) {
-        if self.lessor.is_primary()
-            && self.renewals.waiting.get(&call).is_some_and(|question| !question.renew)
-        {
-            let times = self.lessor.times(now, id);
-            return self.events.push_back(Event::Lease { call, times });
-        }
-        let event = match self.lessor.is_primary().then(|| self.lessor.renew(now, id)) {
-            Some(Renewal::Gone) => Event::Lease { call, times: None },
-            Some(Renewal::Renewed(ttl)) => {
-                Event::Lease { call, times: Some(LeaseTimes { granted: ttl, left: ttl }) }
+        match result {
+            Ok(times) => {
+                outbox.send_lease(request.from, request.request_id, LeaseBody::Answer(times));
+                None
             }
-            Some(Renewal::Later(_)) | None => Event::Go { call },
-        };
-        self.events.push_back(event);
-    }
-
-    /// What another member asked is known now.
-    pub(crate) fn on_own_lease(&mut self, call: CallId, times: Option<LeaseTimes>) {
-        if let Some(Question { from, number, .. }) = self.renewals.take(call) {
-            self.tell(from, number, times);
+            Err(Later::Primary | Later::Leader) if authority == Authority::NotLeader => None,
+            Err(blocker) => {
+                let call = self.add_waiting(request)?;
+                self.wait(now, request.lease, blocker, call, leases)
+            }
         }
     }
 
-    pub(crate) fn on_lease_answer(&mut self, number: u64, times: Option<LeaseTimes>) {
-        if let Some(Asked { call, .. }) = self.renewals.asked.remove(&number) {
-            self.events.push_back(Event::Lease { call, times });
+    /// Schedules an internal call to be resumed in the next iteration.
+    pub fn wake(&mut self, call: Caller) {
+        self.ready.push(call);
+    }
+
+    /// Handles the failure of an internal call. A peer's request is dropped, and the peer repeats it.
+    pub fn on_failed(&mut self, call: Caller) {
+        self.remove_waiting(call);
+        // A failed leadership check is still resumed, so that the call which waits for it gets an outcome.
+        if self.checks.contains_key(&call) {
+            self.ready.push(call);
         }
+    }
+
+    /// Sends the result of an internal call to the peer on whose behalf it waited.
+    pub fn complete(&mut self, call: Caller, times: Option<LeaseTimes>, outbox: &mut Outbox) {
+        if let Some(request) = self.remove_waiting(call) {
+            outbox.send_lease(request.from, request.request_id, LeaseBody::Answer(times));
+        }
+    }
+
+    pub fn has_work(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Returns the internal calls that have been woken. Each must be passed to [`LeaseForwarder::resume`].
+    pub fn take_ready(&mut self) -> Vec<Caller> {
+        std::mem::take(&mut self.ready)
+    }
+
+    /// Continues an internal call, which is either a waiting peer request or a finished leadership check.
+    #[must_use]
+    pub fn resume(
+        &mut self,
+        now: Instant,
+        call: Caller,
+        authority: Authority,
+        leases: &mut LeaseExpiry,
+        outbox: &mut Outbox,
+        events: &mut EventQueue,
+    ) -> Option<LeadershipCheck> {
+        if let Some(request) = self.remove_waiting(call) {
+            return self.serve(now, request, authority, leases, outbox);
+        }
+        if let Some((call, lease)) = self.checks.remove(&call) {
+            let lessor = leases.lessor_mut();
+            let result = if !lessor.is_primary() {
+                Err(Later::Primary)
+            } else if self.waiting.get(&call).is_some_and(|request| !request.renew) {
+                Ok(lessor.times(now, lease))
+            } else {
+                renewal_result(lessor.renew(now, lease))
+            };
+            events.push_back(result.map_or(Event::Go { call }, |times| Event::Lease { call, times }));
+        }
+        None
+    }
+
+    /// Registers a peer's request as waiting, and returns the internal call that represents it. Returns
+    /// `None` if the request is a repetition of one that is already waiting, or if too many are waiting.
+    fn add_waiting(&mut self, request: PeerRequest) -> Option<Caller> {
+        let is_new =
+            self.waiting.len() < WAITING_MAX && self.waiting_ids.insert((request.from, request.request_id));
+        is_new.then(|| {
+            let call = self.new_internal_call();
+            self.waiting.insert(call, request);
+            call
+        })
+    }
+
+    fn remove_waiting(&mut self, call: Caller) -> Option<PeerRequest> {
+        let request = self.waiting.remove(&call)?;
+        self.waiting_ids.remove(&(request.from, request.request_id));
+        Some(request)
+    }
+
+    fn new_internal_call(&mut self) -> Caller {
+        self.next_internal_id += 1;
+        Caller::Internal(InternalCall::LeaseForwarder(self.next_internal_id))
+    }
+}
+
+/// Converts a renewal to the TTLs to report, or to the reason why it has to wait.
+fn renewal_result(renewal: Renewal) -> Result<Option<LeaseTimes>, Later> {
+    match renewal {
+        Renewal::Renewed(ttl) => Ok(Some(LeaseTimes { granted: ttl, left: ttl })),
+        Renewal::Gone => Ok(None),
+        Renewal::Later(blocker) => Err(blocker),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::message::Message;
+    use crate::replica::tests::fixtures::{Clock, client, config, take_messages, take_outcomes};
+
+    fn request(from: u64, request_id: u64) -> PeerRequest {
+        PeerRequest { from, request_id, lease: LeaseId(7), renew: true }
+    }
 
     #[test]
-    fn a_question_that_is_repeated_waits_once() {
-        let mut renewals = Renewals::new(1);
-        let question = |from, number| Question { from, number, id: LeaseId(7), renew: true };
-        let first = renewals.wait(question(2, 1)).expect("a new one");
-        assert_eq!(renewals.wait(question(2, 1)), None);
-        assert!(renewals.wait(question(2, 2)).is_some() && renewals.wait(question(3, 1)).is_some());
-        assert_eq!(renewals.take(first), Some(question(2, 1)));
-        assert!(renewals.wait(question(2, 1)).is_some(), "it has to wait for something else");
-        assert_eq!((renewals.waiting.len(), renewals.askers.len()), (3, 3));
+    fn repeated_peer_request_waits_only_once() {
+        let mut forwarder = LeaseForwarder::new(&config(), 1);
+        let first = forwarder.add_waiting(request(2, 1)).expect("the request is new");
+        assert_eq!(forwarder.add_waiting(request(2, 1)), None);
+        assert!(
+            forwarder.add_waiting(request(2, 2)).is_some() && forwarder.add_waiting(request(3, 1)).is_some()
+        );
+        assert_eq!(forwarder.remove_waiting(first), Some(request(2, 1)));
+        assert!(forwarder.add_waiting(request(2, 1)).is_some(), "a resumed request may wait again");
+        assert_eq!((forwarder.waiting.len(), forwarder.waiting_ids.len()), (3, 3));
+    }
+
+    #[test]
+    fn forwarded_request_is_repeated_until_its_deadline() {
+        let (clock, mut outbox, mut events) = (Clock::new(), Outbox::new(1), EventQueue::new());
+        let mut forwarder = LeaseForwarder::new(&config(), 1);
+        forwarder.forward(clock.at(0), client(1), LeaseId(7), true);
+        let sent = [0, 499, 500, 7000].map(|millis| {
+            forwarder.send_requests(clock.at(millis), Some(MemberId(2)), &mut outbox, &mut events);
+            take_messages(&mut outbox).len()
+        });
+        assert_eq!(sent, [1, 0, 1, 0]);
+        assert_eq!(take_outcomes(&mut events), [(client(1), Err(ApiError::Timeout))]);
+    }
+
+    #[test]
+    fn leader_reports_a_missing_lease_only_after_a_leadership_check() {
+        let (now, mut outbox, mut events) = (Clock::new().at(0), Outbox::new(1), EventQueue::new());
+        let (mut forwarder, mut leases) =
+            (LeaseForwarder::new(&config(), 1), LeaseExpiry::new(&config(), Vec::new(), 1, now));
+        leases.promote(now, &mut events);
+        let check =
+            forwarder.on_request(now, request(2, 5), Authority::Leader, &mut leases, &mut outbox).unwrap();
+        assert!(take_messages(&mut outbox).is_empty());
+
+        assert!(
+            forwarder
+                .resume(now, check.0, Authority::Leader, &mut leases, &mut outbox, &mut events)
+                .is_none()
+        );
+        let Some(Event::Lease { call, times }) = events.pop_front() else { panic!("expected a lease event") };
+        forwarder.complete(call, times, &mut outbox);
+        assert_eq!(
+            take_messages(&mut outbox),
+            [Message::Lease { from: 1, to: 2, number: 5, body: LeaseBody::Answer(None) }]
+        );
     }
 }

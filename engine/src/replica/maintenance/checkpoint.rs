@@ -1,60 +1,71 @@
-//! When the store's state goes to the index file, and what waits for what.
+//! Decides when to write a checkpoint, and orders its steps.
 //!
-//! 1. Between two commands: the history is asked to become stable as far as it goes, the version is pinned.
-//! 2. The log must be durable beyond it: a leader may apply before its own disk has an entry, and an index ahead of its
-//!    log could not be told from a log that lost its end.
-//! 3. The history must be stable: the index names its records.
-//! 4. Then the pages are written, on a background thread; one meta page switches everything.
-//! 5. Only then are log segments let go, and those only once the checkpoint after this one is durable too.
+//! A checkpoint writes one published version of the index to the index file, so that a restart replays only
+//! the WAL entries after it.
+//!
+//! 1. Between two commands, the version is pinned and the history starts to make its contents durable.
+//! 2. The WAL must be durable beyond that version. A leader may apply an entry before its own disk has it,
+//!    and an index that is ahead of its WAL would look like a WAL that has lost its end.
+//! 3. The history must be durable, because the index refers to its records.
+//! 4. A background thread writes the pages. One write of a meta page then switches to the new checkpoint.
+//! 5. Only then are WAL segments released. They are reused once the following checkpoint is durable too.
 
-use std::time::Instant;
-
-use raft::{LogIndex, LogPosition};
+use raft::LogPosition;
 
 use super::checkpoint_meta::Payload;
 use crate::disk::Disk;
+use crate::mvcc::Cold;
 use crate::pager::{self, MapError};
-use crate::replica::{Fatal, Replica};
+use crate::replica::view::ViewPublisher;
+use crate::replica::{Config, WritableStore};
 use crate::seeded::{self, Bug};
 use crate::types::Revision;
 use crate::wal::EntryId;
 
-/// Files of the log may take so many checkpoints' worth. A block may hold one small entry, and each start takes a segment
-/// of its own: starts that are killed before a checkpoint is due would otherwise fill the disk with nearly empty ones.
-const BEHIND_MAX: u64 = 8;
+/// A checkpoint is due when the WAL files take this multiple of `checkpoint_log_bytes`. A block may hold only
+/// one small entry, and each process run starts a new segment. A member that is repeatedly killed before its
+/// first checkpoint would otherwise fill the disk with nearly empty segments.
+const WAL_FILE_BYTES_FACTOR: u64 = 8;
 
-/// A checkpoint is pressed once this part of the log that makes the next one due is written.
-const PRESSING_PART: u64 = 4;
+/// A running checkpoint becomes urgent when a quarter of the writes that make the next one due have happened.
+const URGENT_DIVISOR: u64 = 4;
 
-/// How soon a checkpoint should be through; PostgreSQL spreads its own by the growth of the log, too.
+/// How quickly the running checkpoint should be written. PostgreSQL paces its checkpoints by WAL growth in a
+/// similar way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Haste {
-    /// The next one is far away.
+    /// The next checkpoint is far off, so this one should leave the disk to client writes.
     Leisurely,
-    /// The log behind it grows, and a start would have to replay that.
+    /// The WAL is growing, and a restart would have to replay it.
     Pressed,
-    /// The member stops, and no client needs the disk any more.
+    /// The member is shutting down, and clients no longer need the disk.
     Final,
 }
 
-/// A pinned version to be written; for a background thread.
+/// A pinned version of the index for a background thread to write.
 #[derive(Debug)]
 pub struct CheckpointJob {
-    /// The pages. Drive it operation by operation, or with [`CheckpointJob::run`].
+    /// The pages to write. The driver runs their operations one by one, or calls [`CheckpointJob::run`].
     pub checkpoint: pager::Checkpoint,
     applied: EntryId,
-    /// Nothing was written for a while before it.
-    is_at_rest: bool,
+    /// Whether the member was idle when the checkpoint began.
+    is_idle: bool,
 }
 
 impl CheckpointJob {
-    /// A job of a state that holds the effects of all entries up to `applied`.
+    /// Creates a job for a version that includes the entries up to `applied`.
     pub(crate) fn new(checkpoint: pager::Checkpoint, applied: EntryId) -> CheckpointJob {
-        CheckpointJob { checkpoint, applied, is_at_rest: false }
+        CheckpointJob { checkpoint, applied, is_idle: false }
     }
 
-    /// Does all of it, waiting for the disk; `pause` is called between operations and decides the pace. Comes back early
-    /// from a disk without room.
+    /// Writes the checkpoint, blocking on the disk. `pause` is called after each operation and may sleep to
+    /// limit the rate.
+    ///
+    /// If the disk is full, this returns `Ok` early, and the replica issues the job again later.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`MapError`] if an operation fails for any other reason.
     pub fn run(&mut self, disk: &mut dyn Disk, mut pause: impl FnMut()) -> Result<(), MapError> {
         while let Some((token, op)) = self.checkpoint.poll() {
             let outcome = disk.run(op);
@@ -65,199 +76,249 @@ impl CheckpointJob {
             return Ok(());
         }
         self.checkpoint.settle()?;
-        if self.is_at_rest {
+        if self.is_idle {
             self.checkpoint.vacate();
         }
         Ok(())
     }
 }
 
-/// The state of checkpointing.
+/// Running totals of the writes. Their growth makes a checkpoint due.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WriteTotals {
+    /// The index of the last published entry.
+    pub entries: u64,
+    /// Bytes of entry data appended to the WAL.
+    pub wal_bytes: u64,
+    /// Bytes of keys and values put. This can exceed `wal_bytes`, because a put may keep the existing value.
+    pub put_bytes: u64,
+}
+
+/// The state of the replica, as input to [`Checkpointer::is_due`] and [`Checkpointer::begin`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CheckpointStatus {
+    /// The last published entry.
+    pub published: EntryId,
+    pub totals: WriteTotals,
+    /// Bytes of the WAL segments before the active one that are still needed.
+    pub wal_file_bytes: u64,
+    /// Whether nothing has been applied recently.
+    pub is_idle: bool,
+    /// Whether the member is shutting down and has nothing left to apply.
+    pub is_drained: bool,
+    /// Whether a checkpoint is needed to free disk space, even if no entry has been applied since the last
+    /// one.
+    pub frees_space: bool,
+}
+
+/// The state machine that takes one checkpoint at a time through its steps.
 #[derive(Debug)]
-pub struct Checkpoints {
-    step: Step,
-    /// The last entry a durable checkpoint holds.
+pub struct Checkpointer {
+    entries_threshold: u64,
+    bytes_threshold: u64,
+    phase: Phase,
+    /// The last entry that the newest durable checkpoint includes.
     durable: EntryId,
-    /// The last entry of the last one that was pinned.
-    index: u64,
-    /// Log bytes until then.
-    log_bytes: u64,
-    /// Bytes of keys and values put until then: more than was logged, where puts keep their values.
-    put_bytes: u64,
+    /// The totals when the last checkpoint began.
+    totals_at_begin: WriteTotals,
 }
 
 #[derive(Debug)]
-enum Step {
+enum Phase {
     Idle,
-    /// Pinned; waits for log and history.
-    Waiting {
+    /// The version is pinned. The job waits for the history, and for the WAL up to `position`.
+    AwaitingDurability {
         job: Box<CheckpointJob>,
-        log: LogPosition,
+        position: LogPosition,
     },
-    /// Ready for the background thread.
+    /// The job waits to be handed to the driver.
     Ready(Box<CheckpointJob>),
     Running,
-    /// The disk has no room for it.
-    Full(Box<CheckpointJob>),
-    /// The last one of an orderly stop is durable.
-    Final,
+    /// The job found the disk full and waits for a retry.
+    AwaitingSpace(Box<CheckpointJob>),
+    /// The last checkpoint of a graceful shutdown is durable.
+    Finished,
 }
 
-impl Checkpoints {
-    /// `durable` is what the opened index holds.
-    pub fn new(durable: EntryId) -> Checkpoints {
-        Checkpoints { step: Step::Idle, durable, index: durable.index, log_bytes: 0, put_bytes: 0 }
-    }
-
-    /// Whether one waits for room on the disk.
-    pub fn is_full(&self) -> bool {
-        matches!(self.step, Step::Full(_))
-    }
-
-    /// There may be room now.
-    pub fn retry_space(&mut self) {
-        self.step = match std::mem::replace(&mut self.step, Step::Idle) {
-            Step::Full(mut job) => {
-                job.checkpoint.retry();
-                Step::Ready(job)
-            }
-            step => step,
-        };
-    }
-
-    /// Whether the last checkpoint of an orderly stop is durable.
-    pub fn is_final(&self) -> bool {
-        matches!(self.step, Step::Final)
-    }
-}
-
-impl Replica {
-    pub(crate) fn advance_checkpoint(&mut self, now: Instant) -> Result<(), Fatal> {
-        let idle = matches!(self.checkpoints.step, Step::Idle) && self.store.history().is_stable();
-        if idle && self.applies.is_settled() {
-            if self.is_checkpoint_due(now) {
-                self.pin_checkpoint(now)?;
-            } else if self.is_drained() {
-                self.wal.push_stop(self.pushed.0);
-                self.checkpoints.step = Step::Final;
-            }
+impl Checkpointer {
+    /// Creates an idle checkpointer for an index file that includes the entries up to `durable`.
+    pub fn new(config: &Config, durable: EntryId) -> Checkpointer {
+        Checkpointer {
+            entries_threshold: config.checkpoint_entries,
+            bytes_threshold: config.checkpoint_log_bytes,
+            phase: Phase::Idle,
+            durable,
+            totals_at_begin: WriteTotals { entries: durable.index, ..WriteTotals::default() },
         }
-        let Step::Waiting { log, .. } = &self.checkpoints.step else { return Ok(()) };
-        let stable = self.store.history().is_stable() || seeded::is(Bug::CheckpointBeforeHistory);
-        if self.wal.durable() >= log.0 && stable {
-            self.checkpoints.step = match std::mem::replace(&mut self.checkpoints.step, Step::Running) {
-                Step::Waiting { job, .. } => Step::Ready(job),
-                step => unreachable!("just looked at {step:?}"),
-            };
-        }
-        Ok(())
     }
 
-    /// Of the checkpoint that is being written.
-    pub fn haste(&self) -> Haste {
-        if self.stopping {
+    pub fn is_idle(&self) -> bool {
+        matches!(self.phase, Phase::Idle)
+    }
+
+    /// Returns whether a new checkpoint should begin.
+    pub fn is_due(&self, status: &CheckpointStatus) -> bool {
+        if status.frees_space {
+            return true;
+        }
+        status.published != self.durable
+            && (self.has_grown(status.totals, 1)
+                || status.wal_file_bytes >= WAL_FILE_BYTES_FACTOR * self.bytes_threshold
+                || status.is_idle
+                || status.is_drained)
+    }
+
+    pub fn urgency(&self, stopping: bool, totals: WriteTotals) -> Haste {
+        if stopping {
             Haste::Final
-        } else if self.has_grown_by(PRESSING_PART) {
+        } else if self.has_grown(totals, URGENT_DIVISOR) {
             Haste::Pressed
         } else {
             Haste::Leisurely
         }
     }
 
-    /// Whether one `part` of what makes a checkpoint due has come since the last one was pinned.
-    fn has_grown_by(&self, part: u64) -> bool {
-        let Checkpoints { index, log_bytes, put_bytes, .. } = self.checkpoints;
-        let entries = self.applies.published().index - index;
-        let bytes = (self.logged_bytes - log_bytes).max(self.store.put_bytes() - put_bytes);
-        entries >= self.config.checkpoint_entries / part || bytes >= self.config.checkpoint_log_bytes / part
+    /// Returns whether the writes since the last checkpoint began have reached a threshold divided by
+    /// `divisor`.
+    fn has_grown(&self, totals: WriteTotals, divisor: u64) -> bool {
+        let before = self.totals_at_begin;
+        let bytes = (totals.wal_bytes - before.wal_bytes).max(totals.put_bytes - before.put_bytes);
+        totals.entries - before.entries >= self.entries_threshold / divisor
+            || bytes >= self.bytes_threshold / divisor
     }
 
-    /// Nothing more will be written.
-    fn is_drained(&self) -> bool {
-        self.stopping && self.proposals.waiting() == 0 && !self.applies.has_work()
-    }
-
-    /// Nothing was applied for a while.
-    pub(crate) fn is_at_rest(&self, now: Instant) -> bool {
-        self.applies.last_at.is_some_and(|at| now.duration_since(at) >= self.config.checkpoint_idle)
-    }
-
-    fn is_checkpoint_due(&self, now: Instant) -> bool {
-        let published = self.applies.published();
-        if self.needs_checkpoint() {
-            return true;
-        }
-        if published == self.checkpoints.durable {
-            return false;
-        }
-        let full =
-            self.has_grown_by(1) || self.wal.behind_bytes() >= BEHIND_MAX * self.config.checkpoint_log_bytes;
-        full || self.is_at_rest(now) || self.is_drained()
-    }
-
-    fn pin_checkpoint(&mut self, now: Instant) -> Result<(), Fatal> {
-        let mark = self.store.history_mut().begin_checkpoint();
-        // Publishes the rows of chunks that the mark finished.
-        let (root, state) = match self.store.publish_for_checkpoint() {
-            Ok(published) => published,
-            Err(cold) => {
-                // The history is being made stable for nothing; the next turn pins again.
-                self.want(&cold)?;
-                return Ok(());
-            }
-        };
-        self.publish_pages(root, state);
-        let applied = self.applies.published();
-        let mut payload = Payload { root, state, applied, mark };
+    /// Pins the current version for a checkpoint. The store must be fully published, and `position` must be
+    /// that of the newest WAL append.
+    ///
+    /// # Errors
+    ///
+    /// Returns the cache miss if an index page must be loaded first. The checkpointer then stays idle,
+    /// although the history is still synced.
+    pub fn begin(
+        &mut self,
+        status: &CheckpointStatus,
+        position: LogPosition,
+        store: &mut WritableStore,
+        views: &mut ViewPublisher,
+    ) -> Result<(), Cold> {
+        let mark = store.history_mut().begin_checkpoint();
+        // This also publishes the index rows of the history chunks that the previous call completed.
+        let (root, state) = store.publish_for_checkpoint()?;
+        views.publish(store, root, state);
+        let mut meta = Payload { root, state, applied: status.published, mark };
         if seeded::is(Bug::CheckpointClaimsMore) {
-            payload.applied.index += 1;
+            meta.applied.index += 1;
         }
         if seeded::is(Bug::ForgetCompaction) {
-            payload.state.compacted = Revision::NEVER_COMPACTED;
+            meta.state.compacted = Revision::NEVER_COMPACTED;
         }
-        let checkpoint = self.store.pages_mut().begin_checkpoint(&payload.encode());
-        self.store.history_mut().on_checkpoint_pinned();
-        let job = Box::new(CheckpointJob { checkpoint, applied, is_at_rest: self.is_at_rest(now) });
-        self.checkpoints.step = Step::Waiting { job, log: self.pushed };
-        self.checkpoints.index = applied.index;
-        self.checkpoints.log_bytes = self.logged_bytes;
-        self.checkpoints.put_bytes = self.store.put_bytes();
+        let checkpoint = store.pages_mut().begin_checkpoint(&meta.encode());
+        store.history_mut().on_checkpoint_pinned();
+        let job = Box::new(CheckpointJob { checkpoint, applied: status.published, is_idle: status.is_idle });
+        self.phase = Phase::AwaitingDurability { job, position };
+        self.totals_at_begin = status.totals;
         Ok(())
     }
 
-    pub(crate) fn poll_checkpoint(&mut self) -> Option<CheckpointJob> {
-        if !matches!(self.checkpoints.step, Step::Ready(_)) {
+    /// Makes a pinned checkpoint ready to run once the history is durable and the WAL has reached its
+    /// position.
+    pub fn check_durability(&mut self, wal_durable: LogPosition, store: &WritableStore) {
+        self.phase = match std::mem::replace(&mut self.phase, Phase::Idle) {
+            Phase::AwaitingDurability { job, position }
+                if wal_durable >= position
+                    && (store.history().is_stable() || seeded::is(Bug::CheckpointBeforeHistory)) =>
+            {
+                Phase::Ready(job)
+            }
+            phase => phase,
+        };
+    }
+
+    /// Returns the job for the background thread, if one is ready.
+    pub fn poll_job(&mut self) -> Option<CheckpointJob> {
+        match std::mem::replace(&mut self.phase, Phase::Running) {
+            Phase::Ready(job) => Some(*job),
+            phase => {
+                self.phase = phase;
+                None
+            }
+        }
+    }
+
+    /// Takes a job back from the background thread. Returns the last entry that the now durable checkpoint
+    /// includes, or `None` if the job found the disk full.
+    pub fn on_job_returned(&mut self, job: CheckpointJob, store: &mut WritableStore) -> Option<EntryId> {
+        if job.checkpoint.is_full() {
+            self.phase = Phase::AwaitingSpace(Box::new(job));
             return None;
         }
-        match std::mem::replace(&mut self.checkpoints.step, Step::Running) {
-            Step::Ready(job) => Some(*job),
-            step => unreachable!("just looked at {step:?}"),
-        }
+        assert!(job.checkpoint.is_durable(), "the driver returned a checkpoint job that it had not finished");
+        store.pages_mut().finish_checkpoint(job.checkpoint);
+        store.history_mut().on_checkpoint_durable();
+        self.durable = job.applied;
+        self.phase = Phase::Idle;
+        Some(job.applied)
     }
 
-    /// A checkpoint comes back from the background thread.
-    pub fn on_checkpoint(&mut self, job: CheckpointJob, outcome: Result<(), MapError>) -> Result<(), Fatal> {
-        outcome.map_err(Fatal::Index)?;
-        if job.checkpoint.is_full() {
-            self.checkpoints.step = Step::Full(Box::new(job));
-            return Ok(());
-        }
-        assert!(job.checkpoint.is_durable(), "a checkpoint came back unfinished");
-        self.store.pages_mut().finish_checkpoint(job.checkpoint);
-        self.store.history_mut().on_checkpoint_durable();
-        self.checkpoints.durable = job.applied;
-        self.checkpoints.step = Step::Idle;
-        self.reserve.on_checkpoint();
-        if self.transfers.is_installing() {
-            // Raft's log begins behind the other member's state.
-            return Ok(());
-        }
-        self.wal.release(job.applied.index, self.reserve.is_scarce());
-        let applied = LogIndex(job.applied.index);
-        match self.transfers.wanted_from(self.next_tick, |member| self.raft.matched(member)) {
-            Some(index) => self.raft.compact_behind(applied, LogIndex(index)),
-            None => self.raft.compact(applied),
-        }
-        Ok(())
+    /// Returns whether a checkpoint is waiting for disk space.
+    pub fn needs_space(&self) -> bool {
+        matches!(self.phase, Phase::AwaitingSpace(_))
+    }
+
+    /// Retries the checkpoint that is waiting for disk space, if there is one.
+    pub fn retry_space(&mut self) {
+        self.phase = match std::mem::replace(&mut self.phase, Phase::Idle) {
+            Phase::AwaitingSpace(mut job) => {
+                job.checkpoint.retry();
+                Phase::Ready(job)
+            }
+            phase => phase,
+        };
+    }
+
+    /// Records that a graceful shutdown needs no further checkpoint.
+    pub fn finish(&mut self) {
+        self.phase = Phase::Finished;
+    }
+
+    pub fn is_finished(&self) -> bool {
+        matches!(self.phase, Phase::Finished)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::config;
+
+    const DURABLE: EntryId = EntryId { index: 1000, term: 1 };
+
+    fn checkpointer() -> Checkpointer {
+        Checkpointer::new(&Config { checkpoint_entries: 100, ..config() }, DURABLE)
+    }
+
+    fn status_after(entries: u64) -> CheckpointStatus {
+        let published = EntryId { index: DURABLE.index + entries, ..DURABLE };
+        let totals = WriteTotals { entries: published.index, ..WriteTotals::default() };
+        CheckpointStatus { published, totals, ..CheckpointStatus::default() }
+    }
+
+    #[test]
+    fn checkpoint_is_due_after_enough_entries_when_idle_or_to_free_space() {
+        let checkpointer = checkpointer();
+        assert!(!checkpointer.is_due(&status_after(99)));
+        assert!(checkpointer.is_due(&status_after(100)));
+        assert!(checkpointer.is_due(&CheckpointStatus { is_idle: true, ..status_after(1) }));
+        assert!(!checkpointer.is_due(&CheckpointStatus { is_idle: true, ..status_after(0) }));
+        assert!(checkpointer.is_due(&CheckpointStatus { frees_space: true, ..status_after(0) }));
+    }
+
+    #[test]
+    fn checkpoint_becomes_urgent_at_a_quarter_of_the_threshold() {
+        let urgency = |stopping, entries| checkpointer().urgency(stopping, status_after(entries).totals);
+        assert_eq!(
+            [urgency(false, 24), urgency(false, 25), urgency(true, 0)],
+            [Haste::Leisurely, Haste::Pressed, Haste::Final]
+        );
     }
 }

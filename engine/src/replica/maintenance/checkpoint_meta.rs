@@ -1,4 +1,8 @@
-//! What a checkpoint's meta page says about the store, next to what `map` says about the pages.
+//! The encodings of the replica's own persistent state: the store's part of a checkpoint's meta page, the
+//! Raft configuration, and the kinds of WAL entries.
+//!
+//! The pager owns the meta page and describes the index pages in it. It also stores the following bytes for
+//! the replica:
 //!
 //! ```text
 //!  offset  size
@@ -11,11 +15,12 @@
 //!      60     8  history: last sequence number
 //!      68     8  history: last main revision
 //!      76     8  history: segment of the unfinished chunk
-//!      84     8  history: its offset there
-//!      92     4  history: bytes of it written
-//!      96     4  history: records in them
+//!      84     8  history: offset of that chunk in the segment
+//!      92     4  history: bytes of that chunk written
+//!      96     4  history: records in those bytes
 //! ```
-//! Little endian; the meta page has its own checksum.
+//!
+//! All integers are little endian. The checksum of the meta page covers these bytes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raft::{ConfState, MemberId};
@@ -27,39 +32,41 @@ use crate::pager;
 use crate::types::Revision;
 use crate::wal::EntryId;
 
-/// Bytes of an encoded payload.
+/// The length in bytes of an encoded [`CheckpointMeta`].
 pub const LEN: usize = 100;
 
 const FORMAT: u32 = 2;
 
-/// Kind of a log entry that holds a command, or nothing.
+/// The kind of a WAL entry that holds a command or is empty.
 pub const NORMAL: u8 = 0;
 
-/// Kind of a log entry that holds a configuration change.
+/// The kind of a WAL entry that holds a configuration change.
 pub const CONF_CHANGE: u8 = 1;
 
-/// State of the store at a checkpoint.
+/// The state of the store at a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Payload {
-    /// The tree.
+    /// The root of the index tree.
     pub root: Root,
-    /// Revisions.
+    /// The current revision and the compaction revision.
     pub state: State,
-    /// The last entry whose effect it holds.
+    /// The last Raft entry that the checkpoint includes.
     pub applied: EntryId,
-    /// Where the history ends.
+    /// The end of the history at the checkpoint.
     pub mark: Mark,
 }
 
 impl Payload {
-    /// What an index file was opened with; none if it has no checkpoint yet.
+    /// Decodes the metadata of an opened index file. Returns `None` if the file has no checkpoint yet.
     ///
-    /// Errors: a sentence, if this version cannot read it.
+    /// # Errors
+    ///
+    /// Returns the errors of [`CheckpointMeta::decode`].
     pub fn found(opened: &pager::Opened) -> Result<Option<Payload>, String> {
         (opened.generation > 0).then(|| Payload::decode(&opened.payload)).transpose()
     }
 
-    /// The bytes.
+    /// Encodes the metadata in the layout shown in the module documentation.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(LEN);
         out.put_u32_le(FORMAT);
@@ -78,52 +85,64 @@ impl Payload {
         out
     }
 
-    /// Reads [`Payload::encode`]'s bytes. Errors: a sentence for the operator.
+    /// Decodes the output of [`CheckpointMeta::encode`].
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the operator if the bytes have another format version or are inconsistent.
     pub fn decode(bytes: &[u8]) -> Result<Payload, String> {
         let format = bytes.first_chunk().map(|head| u32::from_le_bytes(*head));
         if format != Some(FORMAT) || bytes.len() != LEN {
             let found = format.unwrap_or(0);
             return Err(format!(
-                "index.db holds store format {found}; this version of kontiki reads and writes format {FORMAT}"
+                "cannot open index.db: it has store format {found}, but this version of kontiki supports \
+                 only format {FORMAT}. Use the version that wrote it"
             ));
         }
-        let long = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
-        let word = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-        let root = Root::decode(bytes[4..28].try_into().expect("24 bytes"));
-        let (revision, last_main) = (long(28) as i64, long(68) as i64);
+        let read_u64 =
+            |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("the slice has eight bytes"));
+        let read_u32 =
+            |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("the slice has four bytes"));
+        let root = Root::decode(bytes[4..28].try_into().expect("the slice has 24 bytes"));
+        let (revision, last_main) = (read_u64(28) as i64, read_u64(68) as i64);
         if revision != last_main {
-            return Err(format!("index.db is at revision {revision} and its history at {last_main}"));
+            return Err(format!(
+                "index.db is corrupt: it is at revision {revision}, but its history at revision {last_main}"
+            ));
         }
         Ok(Payload {
-            root: root.ok_or("index.db names a root that no tree has")?,
-            state: State { revision: Revision(revision), compacted: Revision(long(36) as i64) },
-            applied: EntryId { index: long(44), term: long(52) },
+            root: root.ok_or("index.db is corrupt: its checkpoint has an invalid tree root")?,
+            state: State { revision: Revision(revision), compacted: Revision(read_u64(36) as i64) },
+            applied: EntryId { index: read_u64(44), term: read_u64(52) },
             mark: Mark {
-                last_seq: long(60),
+                last_seq: read_u64(60),
                 last_main,
-                segment: long(76),
-                offset: long(84),
-                written: word(92),
-                records: word(96),
+                segment: read_u64(76),
+                offset: read_u64(84),
+                written: read_u32(92),
+                records: read_u32(96),
             },
         })
     }
 }
 
-/// The members of the cluster, and the entry that made them so.
+/// A Raft configuration, with the index of the change that produced it. It is stored in both the WAL and the
+/// index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Who.
+    /// The voters and learners.
     pub conf_state: ConfState,
-    /// Index of the newest configuration change in it. Changes up to it are not made again.
+    /// The index of the newest configuration change that `conf_state` includes. Replay does not pass the
+    /// changes up to it to Raft again.
     pub index: u64,
 }
 
-/// Set in the count of voters where the index follows; format 2 began without it.
+/// A flag in the voter count, set if the index follows. Early versions of format 2 did not store the index.
 const HAS_INDEX: u32 = 1 << 31;
 
 impl Members {
-    /// Bytes in the log and the index: count of voters 4, index 8, voters 8 each, learners 8 each; little endian.
+    /// Encodes the voter count (4 bytes), the index (8 bytes), and the IDs of the voters and then the
+    /// learners (8 bytes each), all little endian.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u32_le(self.conf_state.voters.len() as u32 | HAS_INDEX);
@@ -134,16 +153,16 @@ impl Members {
         out.freeze()
     }
 
-    /// Reads [`Members::encode`]'s bytes; `None` if they are none.
+    /// Decodes the output of [`IndexedConfState::encode`]. Returns `None` if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Option<Members> {
         let (count, numbers) = bytes.split_first_chunk::<4>()?;
         let count = u32::from_le_bytes(*count);
-        let (numbers, rest) = numbers.as_chunks::<8>();
+        let (numbers, remainder) = numbers.as_chunks::<8>();
         let mut numbers = numbers.iter().map(|number| u64::from_le_bytes(*number));
         let index = if count & HAS_INDEX != 0 { numbers.next()? } else { 0 };
         let voters = (count & !HAS_INDEX) as usize;
         let ids: Vec<MemberId> = numbers.map(MemberId).collect();
-        if !rest.is_empty() || voters > ids.len() {
+        if !remainder.is_empty() || voters > ids.len() {
             return None;
         }
         let conf_state = ConfState { voters: ids[..voters].to_vec(), learners: ids[voters..].to_vec() };
@@ -157,24 +176,24 @@ mod tests {
     use crate::pager::page::PageNo;
 
     #[test]
-    fn payloads_round_trip_and_other_formats_are_refused() {
-        let payload = Payload {
+    fn checkpoint_meta_round_trips_and_invalid_encodings_are_rejected() {
+        let meta = Payload {
             root: Root { page: PageNo(7), height: 2, live: 3, entries: 4 },
             state: State { revision: Revision(9), compacted: Revision(-1) },
             applied: EntryId { index: 11, term: 2 },
             mark: Mark { last_seq: 8, last_main: 9, segment: 1, offset: 4096, written: 8192, records: 5 },
         };
-        let mut bytes = payload.encode();
-        assert_eq!(Payload::decode(&bytes), Ok(payload));
+        let mut bytes = meta.encode();
+        assert_eq!(Payload::decode(&bytes), Ok(meta));
         bytes[0] = 99;
         assert!(Payload::decode(&bytes).unwrap_err().contains("format 99"));
         assert!(Payload::decode(&[]).is_err());
-        let behind = Payload { mark: Mark { last_main: 8, ..payload.mark }, ..payload };
-        assert!(Payload::decode(&behind.encode()).unwrap_err().contains("revision 9"));
+        let mismatched = Payload { mark: Mark { last_main: 8, ..meta.mark }, ..meta };
+        assert!(Payload::decode(&mismatched.encode()).unwrap_err().contains("revision 9"));
     }
 
     #[test]
-    fn configurations_round_trip() {
+    fn configuration_round_trips_with_or_without_its_index() {
         let conf_state = ConfState::new([MemberId(3), MemberId(1)], [MemberId(2)]);
         let members = Members { conf_state: conf_state.clone(), index: 17 };
         let bytes = members.encode();
@@ -182,7 +201,7 @@ mod tests {
         assert_eq!(Members::decode(&bytes[..bytes.len() - 1]), None);
         assert_eq!(Members::decode(&bytes[..4]), None);
         assert_eq!(Members::decode(&[9, 0, 0, 0]), None);
-        // As the first logs of this format have them.
+        // Early WALs of this format have no index.
         let without_index: Vec<u8> =
             [&[2, 0, 0, 0][..], &1u64.to_le_bytes(), &3u64.to_le_bytes(), &2u64.to_le_bytes()].concat();
         assert_eq!(Members::decode(&without_index), Some(Members { conf_state, index: 0 }));

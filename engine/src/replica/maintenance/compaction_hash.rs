@@ -1,90 +1,104 @@
-//! Hashes that compactions leave, computed behind the scenes: a slice each turn.
+//! Computes the hash of each compaction in the background, one slice per iteration.
+//!
+//! As in etcd, a compaction has a hash of the records up to its revision. `HashKV` and the corruption check
+//! use it. Reclaim does not free the records of a compaction until its hash is complete.
 
 use crate::mvcc::hash::{CompactionHashes, KvHash};
 use crate::mvcc::scan::Budget;
-use crate::replica::{CallId, Coming, Event, Fatal, Replica};
+use crate::replica::cache_miss::CacheLoader;
+use crate::replica::event::EventQueue;
+use crate::replica::{Caller, Event, Fatal, WritableStore};
 use crate::types::Revision;
 
-/// What one turn spends: about a tenth of a millisecond.
-const SLICE: Budget = Budget(1024);
+/// The work budget of one slice, which takes about 0.1 ms.
+const SLICE_BUDGET: Budget = Budget(1024);
 
-/// Hashes and who waits for them.
+/// The hashes of recent compactions, and the calls that wait for one.
 #[derive(Debug, Default)]
-pub struct Hashing {
+pub struct CompactionHasher {
     hashes: CompactionHashes,
-    /// What is hashed next is cold, and under way.
-    cold: bool,
-    /// Calls that want the hash of a compaction.
-    waiting: Vec<(i64, CallId)>,
+    /// Whether hashing waits for a load after a cache miss.
+    blocked: bool,
+    waiters: Vec<(Revision, Caller)>,
 }
 
-impl Hashing {
-    /// There was a compaction at `revision`, after one at `before`.
-    pub fn push(&mut self, before: Revision, revision: Revision) {
-        self.hashes.push(before, revision);
+impl CompactionHasher {
+    /// Queues the hash of the compaction at `revision`, which followed the one at `previous`.
+    pub fn on_compaction(&mut self, previous: Revision, revision: Revision) {
+        self.hashes.push(previous, revision);
     }
 
-    /// Whether the hash of the compaction at this revision is being computed.
+    /// Returns the hash of the compaction at `revision`, if it is complete and still retained.
+    pub fn hash_at(&self, revision: Revision) -> Option<KvHash> {
+        self.hashes.at(revision.0)
+    }
+
+    /// Returns whether the hash of the compaction at `revision` is queued or being computed.
     pub fn is_pending(&self, revision: Revision) -> bool {
         self.hashes.is_pending(revision.0)
     }
 
-    /// Compactions whose hashes are kept, ascending.
+    /// Returns the revisions of the compactions whose hashes are retained, in ascending order.
     pub fn revisions(&self) -> impl Iterator<Item = Revision> {
         self.hashes.revisions()
     }
 
-    /// Something was brought in: try again.
-    pub fn warmed(&mut self) {
-        self.cold = false;
+    /// Returns the revision up to which all compactions have been hashed.
+    pub fn hashed_revision(&self, store: &WritableStore) -> Revision {
+        self.hashes.pin().unwrap_or(store.published().1.compacted)
     }
 
-    /// Whether there is anything to hash now.
+    /// Returns whether the hash at `revision` is pending. If so, `caller` is resumed when it is complete.
+    pub fn wait_for(&mut self, revision: Revision, caller: Caller) -> bool {
+        let is_pending = self.is_pending(revision);
+        if is_pending {
+            self.waiters.push((revision, caller));
+        }
+        is_pending
+    }
+
+    pub fn on_loaded(&mut self) {
+        self.blocked = false;
+    }
+
     pub fn has_work(&self) -> bool {
-        self.hashes.is_busy() && !self.cold
+        self.hashes.is_busy() && !self.blocked
     }
-}
 
-impl Replica {
-    /// Goes on with the hash of the oldest compaction that has none.
-    pub(crate) fn advance_hashes(&mut self) -> Result<(), Fatal> {
-        if !self.hashing.has_work() {
+    /// Runs one slice of the oldest pending hash.
+    pub fn advance(
+        &mut self,
+        store: &mut WritableStore,
+        loader: &mut CacheLoader,
+        events: &mut EventQueue,
+    ) -> Result<(), Fatal> {
+        if !self.has_work() {
             return Ok(());
         }
-        let before = self.hashed_up_to();
-        if let Err(cold) = self.hashing.hashes.advance(&self.store.view(), &mut SLICE.clone()) {
-            self.hashing.cold = self.want(&cold)? != Coming::Now;
+        let hashed_before = self.hashed_revision(store);
+        if let Err(miss) = self.hashes.advance(&store.view(), &mut SLICE_BUDGET.clone()) {
+            self.blocked = loader.request_load(store, &miss)?.is_loading();
         }
-        if self.hashed_up_to() != before {
-            let Hashing { hashes, waiting, .. } = &mut self.hashing;
-            let events = &mut self.events;
-            waiting.retain(|&(revision, call)| {
-                let pending = hashes.is_pending(revision);
-                if !pending {
-                    events.push_back(Event::Go { call });
-                }
-                pending
-            });
+        if self.hashed_revision(store) != hashed_before {
+            let completed = self.waiters.extract_if(.., |(revision, _)| !self.hashes.is_pending(revision.0));
+            events.extend(completed.map(|(_, call)| Event::Go { call }));
         }
         Ok(())
     }
+}
 
-    /// The hash that a compaction at `revision` left.
-    pub fn compaction_hash(&self, revision: i64) -> Option<KvHash> {
-        self.hashing.hashes.at(revision)
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::client;
 
-    /// If the hash of the compaction at `revision` is being computed, the call hears by [`Event::Go`] when it is there.
-    pub fn wait_for_hash(&mut self, revision: i64, call: CallId) -> bool {
-        let pending = self.hashing.hashes.is_pending(revision);
-        if pending {
-            self.hashing.waiting.push((revision, call));
-        }
-        pending
-    }
-
-    /// Compactions up to this revision have left their hashes: what only later ones made dead must stay until they have.
-    pub fn hashed_up_to(&self) -> Revision {
-        self.hashing.hashes.pin().unwrap_or(self.store.published().1.compacted)
+    #[test]
+    fn calls_wait_only_for_a_pending_hash() {
+        let mut hasher = CompactionHasher::default();
+        hasher.on_compaction(Revision::NEVER_COMPACTED, Revision(5));
+        assert!(hasher.has_work() && hasher.hash_at(Revision(5)).is_none());
+        assert!(hasher.wait_for(Revision(5), client(1)));
+        assert!(!hasher.wait_for(Revision(6), client(2)));
+        assert_eq!(hasher.waiters, [(Revision(5), client(1))]);
     }
 }

@@ -1,366 +1,409 @@
-//! Whether all members store the same: one asks the others for the hash of a revision, and compares (etcd's
+//! Detects members whose data differs, by comparing their hashes of one revision (compare etcd's
 //! `etcdserver/corrupt.go`).
 //!
-//! | who | when | of which revision |
+//! | checking member | when | revision |
 //! |---|---|---|
-//! | the leader | every `--corrupt-check-time` | the current one |
-//! | the leader | every `--compact-hash-check-time` | of the last compactions, until all members have answered for one |
-//! | any member | before it serves, if its driver wants that | its current one |
+//! | the leader | every `--corrupt-check-time` | its current revision |
+//! | the leader | every `--compact-hash-check-time` | the newest compaction that all members can compare |
+//! | any member | before it serves, if the driver requests it | its current revision |
 //!
-//! Hashes are comparable if they take the same compaction into account. Where they differ, the leader raises the alarm
-//! CORRUPT for every member that is not with the majority, and for member 0, which is the whole cluster, if there is none.
-//! (For the current revision etcd blames the first follower that differs from the leader, even if the leader is alone.)
+//! Two hashes are comparable only if they were computed relative to the same compaction. If comparable hashes
+//! differ, the leader raises the CORRUPT alarm for every member that disagrees with the majority. If there is
+//! no majority, it raises the alarm for member ID 0, which stands for the whole cluster. (For the current
+//! revision, etcd blames the first follower that differs from the leader, even if the leader is the only one
+//! with its hash.)
 //!
-//! A question is repeated until it is answered. Whoever cannot say yet is silent.
+//! A request is repeated until it has a response. A member that does not have the hash yet sends nothing.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use super::compaction_hash::CompactionHasher;
 use crate::error::ApiError;
-use crate::membership::guards::Link;
 use crate::mvcc::hash::{HashTask, KvHash};
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
-use crate::replica::message::{HashBody, Message};
-use crate::replica::{CallId, Coming, Event, Fatal, Replica};
-use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
+use crate::replica::cache_miss::CacheLoader;
+use crate::replica::cluster::liveness::PeerLiveness;
+use crate::replica::message::{HashBody, Outbox};
+use crate::replica::{Caller, Config, Fatal, WritableStore};
 use crate::types::Revision;
 
-/// What one turn spends on a hash: about a tenth of a millisecond.
-const SLICE: Budget = Budget(1024);
+/// The work budget of one slice of hashing, which takes about 0.1 ms.
+const SLICE_BUDGET: Budget = Budget(1024);
 
-/// Others are asked again after this time.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// How long a hash request may go without a response before it is sent again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The cluster as a whole, in an alarm.
+/// The member ID that stands for the whole cluster in an alarm.
 const ALL_MEMBERS: u64 = 0;
 
-/// How often the leader compares; `None` is never.
+/// The intervals of the leader's periodic corruption checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Schedule {
-    /// The current revision.
+    /// How often to compare the hash of the current revision. `None` disables this check.
     pub current_every: Option<Duration>,
-    /// The last compactions.
+    /// How often to compare the hashes of recent compactions. `None` disables this check.
     pub compactions_every: Option<Duration>,
 }
 
-/// Hashes that are asked for, and what they are for.
+/// Runs this member's corruption checks, one at a time, and computes the hashes that peers request for
+/// theirs.
 #[derive(Debug, Default)]
-pub struct Comparing {
-    /// When each kind is due.
-    current_at: Option<Instant>,
-    compactions_at: Option<Instant>,
-    under_way: Option<Comparison>,
-    /// The last number given to a comparison; none of them ever comes twice.
-    number: u64,
-    /// All members agreed in the hash of the compaction at this revision.
-    agreed: Revision,
-    /// Hashes being computed, by who asked and the number of the question. One for each member.
+pub(in crate::replica) struct CorruptionChecker {
+    local_id: u64,
+    schedule: Schedule,
+    election_timeout: Duration,
+    request_timeout: Duration,
+    revision_check_at: Option<Instant>,
+    compaction_check_at: Option<Instant>,
+    in_progress: Option<Check>,
+    /// The request ID of the last check. IDs are never reused.
+    last_request_id: u64,
+    /// The revision of the newest compaction on whose hash all members agreed.
+    agreed_compaction: Revision,
+    /// The hashes being computed, with their request IDs, by requesting member.
     tasks: BTreeMap<u64, (u64, HashTask)>,
-    /// The last one computed for each member, should its answer be lost.
-    done: BTreeMap<u64, (u64, KvHash)>,
-    /// What is hashed next is cold, and under way.
-    cold: bool,
-    messages: VecDeque<Message>,
+    /// The last hash computed for each member, with its request ID, in case the response is lost.
+    computed: BTreeMap<u64, (u64, KvHash)>,
+    /// Whether hashing waits for a load after a cache miss.
+    blocked: bool,
 }
 
-/// Whether a question is for what the compaction at a revision left, or for the revision as clients see it. Both may take the same
-/// compaction before into account, and differ all the same; so odd numbers ask for the one, even ones for the other.
-fn asks_for_compaction(number: u64) -> bool {
-    number & 1 == 1
+/// The result of a check that the replica has to act on.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::replica) enum CheckOutcome {
+    /// The check at startup found no difference.
+    InitialCheckPassed(Caller),
+    /// The check at startup found a difference, so this member must not serve.
+    InitialCheckFailed(Caller),
+    /// A periodic check found a difference. The CORRUPT alarm must be raised for these member IDs.
+    Corrupt(Vec<u64>),
 }
 
-/// Why a comparison is made.
 #[derive(Debug)]
-enum Purpose {
-    /// The leader looks after the current revision.
-    Current,
-    /// And after compactions; these are left, the newest last.
-    Compactions(Vec<Revision>),
-    /// The call waits to hear whether this member may serve.
-    Start(CallId),
+enum CheckKind {
+    /// The leader's periodic check of its current revision.
+    Revision,
+    /// The leader's periodic check of a compaction. It holds the older compactions to fall back on, in
+    /// ascending order.
+    Compaction(Vec<Revision>),
+    /// The check at startup, and the call that waits for it.
+    Initial(Caller),
 }
 
-/// A comparison under way.
 #[derive(Debug)]
-struct Comparison {
-    purpose: Purpose,
-    number: u64,
+struct Check {
+    kind: CheckKind,
+    request_id: u64,
     revision: Revision,
-    own: Option<KvHash>,
-    /// When the others were asked first, and last.
-    asked: Option<(Instant, Instant)>,
-    /// `None` from whoever cannot say.
-    answers: BTreeMap<u64, Option<KvHash>>,
+    local_hash: Option<KvHash>,
+    /// When the requests were first sent, and when they were last sent.
+    sent_at: Option<(Instant, Instant)>,
+    /// The responses by member ID. `None` means that the member has compacted the revision.
+    responses: BTreeMap<u64, Option<KvHash>>,
 }
 
-/// A hash that somebody wants.
-enum Hash {
-    Known(KvHash),
-    /// It comes, or the revision does.
-    Coming,
-    /// The revision is compacted.
-    Gone,
+enum HashState {
+    Ready(KvHash),
+    /// The hash is being computed, or this member has not reached the revision yet.
+    Pending,
+    Compacted,
 }
 
-/// What hashes of one revision say.
+/// The result of comparing the members' hashes of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Verdict {
-    /// Every member has the same.
-    Same,
-    /// Whoever can be compared has.
-    Unknown,
-    /// These have something else than the others.
-    Differ(Vec<u64>),
+enum Comparison {
+    /// Every member has the same hash.
+    Equal,
+    /// The comparable hashes are equal, but some member has not provided one.
+    Inconclusive,
+    /// The listed members disagree with the majority. Without a majority, the only ID is [`ALL_MEMBERS`].
+    Mismatch(Vec<u64>),
 }
 
-impl Comparing {
-    /// None under way. `nonce` is that of the start.
-    pub fn new(nonce: u64) -> Comparing {
-        Comparing { number: nonce, ..Comparing::default() }
+impl CorruptionChecker {
+    /// Creates an idle checker. Request IDs count up from `nonce`, the random number of this process run.
+    pub fn new(config: &Config, nonce: u64) -> CorruptionChecker {
+        CorruptionChecker {
+            local_id: config.member,
+            schedule: config.comparisons,
+            election_timeout: config.election_timeout(),
+            request_timeout: config.request_timeout,
+            last_request_id: nonce,
+            ..CorruptionChecker::default()
+        }
     }
 
-    /// Something was brought in: try again.
-    pub fn warmed(&mut self) {
-        self.cold = false;
+    pub fn on_loaded(&mut self) {
+        self.blocked = false;
     }
 
-    /// Whether there is anything to hash now.
+    /// Returns whether a slice of hashing can run now.
     pub fn has_work(&self) -> bool {
-        !self.tasks.is_empty() && !self.cold
+        !self.tasks.is_empty() && !self.blocked
     }
 
-    /// Versions that are not dead at this revision are still needed; `None` if nothing is.
-    pub fn pin(&self) -> Option<Revision> {
+    /// Returns the oldest revision that a hash in progress needs. Reclaim must not pass it.
+    pub fn oldest_revision(&self) -> Option<Revision> {
         self.tasks.values().map(|(_, task)| task.pin()).min()
     }
 
-    /// The next message.
-    pub fn poll_message(&mut self) -> Option<Message> {
-        self.messages.pop_front()
+    /// Begins the check at startup, replacing any check in progress.
+    pub fn begin_initial_check(&mut self, caller: Caller, revision: Revision) {
+        self.begin(CheckKind::Initial(caller), revision);
     }
 
-    fn begin(&mut self, purpose: Purpose, revision: Revision) {
-        let of_compaction = matches!(purpose, Purpose::Compactions(_));
-        self.number = (self.number | 1) + 1 + u64::from(of_compaction);
-        let number = self.number;
-        self.under_way =
-            Some(Comparison { purpose, number, revision, own: None, asked: None, answers: BTreeMap::new() });
-    }
-}
-
-impl Replica {
-    /// Compares what this member stores with what the others do. The call hears by [`Event::Go`] that it is the same, as far
-    /// as anybody can say, or by [`Event::Refused`] that it is not.
-    pub fn compare_at_start(&mut self, call: CallId) {
-        if self.roster().members().all(|member| member.id == self.config.member) {
-            return self.events.push_back(Event::Go { call });
-        }
-        let revision = self.store.published().1.revision;
-        self.comparing.begin(Purpose::Start(call), revision);
-    }
-
-    /// Goes on with comparisons, own ones and those of others.
-    pub(crate) fn compare(&mut self, now: Instant) -> Result<(), Fatal> {
-        self.begin_due(now);
-        self.advance_asked_hashes()?;
-        if let Some(mut comparison) = self.comparing.under_way.take()
-            && !self.settle(now, &mut comparison)
-        {
-            self.comparing.under_way = Some(comparison);
-        }
-        Ok(())
-    }
-
-    fn begin_due(&mut self, now: Instant) {
-        let Schedule { current_every, compactions_every } = self.config.comparisons;
-        if self.comparing.under_way.is_some() {
-            return;
-        }
-        if is_due(now, &mut self.comparing.current_at, current_every) && self.raft.is_leader() {
-            let revision = self.store.published().1.revision;
-            return self.comparing.begin(Purpose::Current, revision);
-        }
-        if is_due(now, &mut self.comparing.compactions_at, compactions_every) && self.raft.is_leader() {
-            let agreed = self.comparing.agreed;
-            let mut left: Vec<Revision> = self.hashing.revisions().filter(|one| *one > agreed).collect();
-            if let Some(newest) = left.pop() {
-                self.comparing.begin(Purpose::Compactions(left), newest);
-            }
-        }
-    }
-
-    /// A slice of a hash that was asked for.
-    fn advance_asked_hashes(&mut self) -> Result<(), Fatal> {
-        if !self.comparing.has_work() {
+    /// Runs one slice of a requested hash, and sends the response if that completes it.
+    pub fn advance_hash(
+        &mut self,
+        store: &mut WritableStore,
+        loader: &mut CacheLoader,
+        outbox: &mut Outbox,
+    ) -> Result<(), Fatal> {
+        if !self.has_work() {
             return Ok(());
         }
-        let mut first = self.comparing.tasks.first_entry().expect("there is work");
-        let (member, &mut (number, ref mut task)) = (*first.key(), first.get_mut());
-        match task.advance(&self.store.view(), &mut SLICE.clone()) {
+        let mut first = self.tasks.first_entry().expect("there is a hash to compute");
+        let (member, &mut (request_id, ref mut task)) = (*first.key(), first.get_mut());
+        match task.advance(&store.view(), &mut SLICE_BUDGET.clone()) {
             Ok(Progress::More) => {}
             Ok(Progress::Done(hash)) => {
                 first.remove();
-                self.comparing.done.insert(member, (number, hash));
-                if member != self.config.member {
-                    self.say_hash(member, number, HashBody::Answer(Some(hash)));
+                self.computed.insert(member, (request_id, hash));
+                if member != self.local_id {
+                    outbox.send_hash(member, request_id, HashBody::Answer(Some(hash)));
                 }
             }
-            Err(cold) => self.comparing.cold = self.want(&cold)? != Coming::Now,
+            Err(miss) => self.blocked = loader.request_load(store, &miss)?.is_loading(),
         }
         Ok(())
     }
 
-    /// The hash of a revision for a member's question; begins to compute it if need be.
-    fn hash_for(&mut self, member: u64, number: u64, revision: Revision) -> Hash {
-        if let Some((_, hash)) = self.comparing.done.get(&member).filter(|(done, _)| *done == number) {
-            return Hash::Known(*hash);
-        }
-        if asks_for_compaction(number) {
-            let is_to_come =
-                self.store.published().1.compacted < revision || self.hashing.is_pending(revision);
-            return match self.compaction_hash(revision.0) {
-                Some(hash) => Hash::Known(hash),
-                None if is_to_come => Hash::Coming,
-                None => Hash::Gone,
-            };
-        }
-        if self.comparing.tasks.get(&member).is_some_and(|(begun, _)| *begun == number) {
-            return Hash::Coming;
-        }
-        match HashTask::new(&self.store.view(), revision.0) {
-            Ok(task) => {
-                self.comparing.tasks.insert(member, (number, task));
-                Hash::Coming
-            }
-            Err(ApiError::FutureRevision) => Hash::Coming,
-            Err(_) => Hash::Gone,
-        }
-    }
-
-    /// Another member asks, or answers.
-    pub(crate) fn on_hash_message(&mut self, from: u64, number: u64, body: HashBody) {
+    /// Handles a peer's request for a hash, or its response to this member's request.
+    pub fn on_message(
+        &mut self,
+        from: u64,
+        request_id: u64,
+        body: HashBody,
+        store: &WritableStore,
+        hasher: &CompactionHasher,
+        outbox: &mut Outbox,
+    ) {
         match body {
-            HashBody::Question(revision) if revision.0 > 0 => match self.hash_for(from, number, revision) {
-                Hash::Known(hash) => self.say_hash(from, number, HashBody::Answer(Some(hash))),
-                Hash::Gone => self.say_hash(from, number, HashBody::Answer(None)),
-                Hash::Coming => {}
-            },
+            HashBody::Question(revision) if revision.0 > 0 => {
+                match self.request_hash(from, request_id, revision, store, hasher) {
+                    HashState::Ready(hash) => {
+                        outbox.send_hash(from, request_id, HashBody::Answer(Some(hash)))
+                    }
+                    HashState::Compacted => outbox.send_hash(from, request_id, HashBody::Answer(None)),
+                    HashState::Pending => {}
+                }
+            }
             HashBody::Question(_) => {}
             HashBody::Answer(hash) => {
-                let asked = self.comparing.under_way.as_mut().filter(|asked| asked.number == number);
-                if let Some(asked) = asked {
-                    asked.answers.insert(from, hash);
+                if let Some(check) = self.in_progress.as_mut().filter(|check| check.request_id == request_id)
+                {
+                    check.responses.insert(from, hash);
                 }
             }
         }
     }
 
-    fn say_hash(&mut self, to: u64, number: u64, body: HashBody) {
-        let from = self.config.member;
-        self.comparing.messages.push_back(Message::Hash { from, to, number, body });
+    /// Begins a periodic check if one is due, and continues the check in progress.
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        is_leader: bool,
+        store: &WritableStore,
+        hasher: &CompactionHasher,
+        liveness: &PeerLiveness,
+        outbox: &mut Outbox,
+    ) -> Option<CheckOutcome> {
+        if self.in_progress.is_none() {
+            self.begin_if_due(now, is_leader, store, hasher);
+        }
+        let mut check = self.in_progress.take()?;
+        if !is_leader && !matches!(check.kind, CheckKind::Initial(_)) {
+            return None;
+        }
+        match self.collect_hashes(now, &mut check, store, hasher, liveness, outbox) {
+            Some(comparison) => self.conclude(check, comparison),
+            None => {
+                self.in_progress = Some(check);
+                None
+            }
+        }
     }
 
-    /// Goes on with a comparison; true if it is over.
-    fn settle(&mut self, now: Instant, comparison: &mut Comparison) -> bool {
-        let own_id = self.config.member;
-        if !matches!(comparison.purpose, Purpose::Start(_)) && !self.raft.is_leader() {
-            return true;
+    /// Advances the timers on every member, but begins a check only on the leader.
+    fn begin_if_due(
+        &mut self,
+        now: Instant,
+        is_leader: bool,
+        store: &WritableStore,
+        hasher: &CompactionHasher,
+    ) {
+        if poll_timer(now, &mut self.revision_check_at, self.schedule.current_every) && is_leader {
+            return self.begin(CheckKind::Revision, store.published().1.revision);
         }
-        let own = match comparison.own {
-            Some(own) => own,
-            None => match self.hash_for(own_id, comparison.number, comparison.revision) {
-                Hash::Known(own) => *comparison.own.insert(own),
-                Hash::Coming => return false,
-                // It took so long that it is compacted.
-                Hash::Gone => {
-                    self.conclude(now, comparison, Verdict::Unknown);
-                    return true;
-                }
+        if poll_timer(now, &mut self.compaction_check_at, self.schedule.compactions_every) && is_leader {
+            let unchecked =
+                hasher.revisions().filter(|revision| *revision > self.agreed_compaction).collect();
+            self.begin_newest_compaction(unchecked);
+        }
+    }
+
+    fn begin_newest_compaction(&mut self, mut revisions: Vec<Revision>) {
+        if let Some(newest) = revisions.pop() {
+            self.begin(CheckKind::Compaction(revisions), newest);
+        }
+    }
+
+    fn begin(&mut self, kind: CheckKind, revision: Revision) {
+        // Take the next even ID, plus one for a compaction; see `is_compaction_request`.
+        self.last_request_id =
+            (self.last_request_id | 1) + 1 + u64::from(matches!(kind, CheckKind::Compaction(_)));
+        let request_id = self.last_request_id;
+        self.in_progress = Some(Check {
+            kind,
+            request_id,
+            revision,
+            local_hash: None,
+            sent_at: None,
+            responses: BTreeMap::new(),
+        });
+    }
+
+    /// Returns the hash that `member` has requested, and starts computing it if necessary.
+    fn request_hash(
+        &mut self,
+        member: u64,
+        request_id: u64,
+        revision: Revision,
+        store: &WritableStore,
+        hasher: &CompactionHasher,
+    ) -> HashState {
+        if let Some((_, hash)) = self.computed.get(&member).filter(|(id, _)| *id == request_id) {
+            return HashState::Ready(*hash);
+        }
+        if is_compaction_request(request_id) {
+            let is_pending = store.published().1.compacted < revision || hasher.is_pending(revision);
+            return match hasher.hash_at(revision) {
+                Some(hash) => HashState::Ready(hash),
+                None if is_pending => HashState::Pending,
+                None => HashState::Compacted,
+            };
+        }
+        if self.tasks.get(&member).is_some_and(|(id, _)| *id == request_id) {
+            return HashState::Pending;
+        }
+        match HashTask::new(&store.view(), revision.0) {
+            Ok(task) => {
+                self.tasks.insert(member, (request_id, task));
+                HashState::Pending
+            }
+            Err(ApiError::FutureRevision) => HashState::Pending,
+            Err(_) => HashState::Compacted,
+        }
+    }
+
+    /// Obtains the local hash and then the peers' hashes. Returns the comparison once every peer has
+    /// responded or is down, or the request timeout has passed.
+    fn collect_hashes(
+        &mut self,
+        now: Instant,
+        check: &mut Check,
+        store: &WritableStore,
+        hasher: &CompactionHasher,
+        liveness: &PeerLiveness,
+        outbox: &mut Outbox,
+    ) -> Option<Comparison> {
+        let local_hash = match check.local_hash {
+            Some(hash) => hash,
+            None => match self.request_hash(self.local_id, check.request_id, check.revision, store, hasher) {
+                HashState::Ready(hash) => *check.local_hash.insert(hash),
+                HashState::Pending => return None,
+                HashState::Compacted => return Some(Comparison::Inconclusive),
             },
         };
-        let others: Vec<u64> = self.roster().members().map(|one| one.id).filter(|id| *id != own_id).collect();
-        let (first, last) = comparison.asked.unwrap_or((now, now));
-        let is_silent = |id: &u64| {
-            let is_down = self.changes.link(now, *id, self.pause_max()) == Link::Down;
-            is_down && now >= first + self.pause_max()
-        };
-        let awaited = |id: &&u64| !comparison.answers.contains_key(*id) && !is_silent(id);
-        let awaited: Vec<u64> = others.iter().filter(awaited).copied().collect();
-        if awaited.is_empty() || now >= first + self.config.request_timeout {
-            let verdict = judge(own_id, own, &others, &comparison.answers);
-            self.conclude(now, comparison, verdict);
-            return true;
+        let peers: Vec<u64> =
+            store.roster().members().map(|member| member.id).filter(|id| *id != self.local_id).collect();
+        let (first_sent_at, last_sent_at) = check.sent_at.unwrap_or((now, now));
+        let is_unreachable =
+            |peer: u64| liveness.is_down(now, peer) && now >= first_sent_at + self.election_timeout;
+        let is_awaited = |peer: &u64| !check.responses.contains_key(peer) && !is_unreachable(*peer);
+        let awaited: Vec<u64> = peers.iter().copied().filter(is_awaited).collect();
+        if awaited.is_empty() || now >= first_sent_at + self.request_timeout {
+            return Some(compare_hashes(self.local_id, local_hash, &peers, &check.responses));
         }
-        if comparison.asked.is_none() || now >= last + RETRY_AFTER {
-            comparison.asked = Some((first, now));
-            for to in awaited {
-                self.say_hash(to, comparison.number, HashBody::Question(comparison.revision));
+        if check.sent_at.is_none() || now >= last_sent_at + RETRY_INTERVAL {
+            check.sent_at = Some((first_sent_at, now));
+            for peer in awaited {
+                outbox.send_hash(peer, check.request_id, HashBody::Question(check.revision));
             }
         }
-        false
+        None
     }
 
-    /// Does what follows from a verdict, which may be a comparison of another revision.
-    fn conclude(&mut self, now: Instant, comparison: &mut Comparison, verdict: Verdict) {
-        match (&mut comparison.purpose, verdict) {
-            (Purpose::Start(call), verdict) => {
-                let call = *call;
-                self.events.push_back(match verdict {
-                    Verdict::Differ(_) => Event::Refused { call, error: ApiError::Corrupt },
-                    Verdict::Same | Verdict::Unknown => Event::Go { call },
-                });
+    fn conclude(&mut self, check: Check, comparison: Comparison) -> Option<CheckOutcome> {
+        match (check.kind, comparison) {
+            (CheckKind::Initial(caller), Comparison::Mismatch(_)) => {
+                return Some(CheckOutcome::InitialCheckFailed(caller));
             }
-            (_, Verdict::Differ(members)) => {
-                members.into_iter().for_each(|member| self.raise_corrupt(now, member));
-            }
-            (Purpose::Compactions(_), Verdict::Same) => self.comparing.agreed = comparison.revision,
-            // Somebody could not say; an older one may do.
-            (Purpose::Compactions(left), Verdict::Unknown) => {
-                let left = std::mem::take(left);
-                if let Some((&next, older)) = left.split_last() {
-                    self.comparing.begin(Purpose::Compactions(older.to_vec()), next);
-                }
-            }
-            (Purpose::Current, Verdict::Same | Verdict::Unknown) => {}
+            (CheckKind::Initial(caller), _) => return Some(CheckOutcome::InitialCheckPassed(caller)),
+            (_, Comparison::Mismatch(members)) => return Some(CheckOutcome::Corrupt(members)),
+            (CheckKind::Compaction(_), Comparison::Equal) => self.agreed_compaction = check.revision,
+            // Some member had no comparable hash for this compaction, but it may have one for an older
+            // compaction.
+            (CheckKind::Compaction(older), Comparison::Inconclusive) => self.begin_newest_compaction(older),
+            (CheckKind::Revision, _) => {}
         }
-    }
-
-    fn raise_corrupt(&mut self, now: Instant, member: u64) {
-        let raised = self.store.alarms().any(|alarm| alarm == (member, AlarmKind::Corrupt));
-        if !raised && !self.stopping {
-            let alarm = Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::Corrupt };
-            // What is refused now is found again.
-            let _ = self.propose(now, CallId::NOBODY, &Write::Alarm(alarm), 0);
-        }
+        None
     }
 }
 
-/// Whether it is time; if so the next time is set.
-fn is_due(now: Instant, at: &mut Option<Instant>, every: Option<Duration>) -> bool {
-    let Some(every) = every else { return false };
-    let is_due = at.is_some_and(|at| at <= now);
-    if is_due || at.is_none() {
-        *at = Some(now + every);
-    }
-    is_due
+/// Returns whether a request is for the hash of the compaction at a revision (odd IDs), rather than the hash
+/// of the revision as clients see it (even IDs). The two hashes can differ even when they are relative to the
+/// same earlier compaction.
+fn is_compaction_request(request_id: u64) -> bool {
+    request_id & 1 == 1
 }
 
-/// Who has something else than the majority of all members, of whom `others` are those besides `own_id`.
-fn judge(own_id: u64, own: KvHash, others: &[u64], answers: &BTreeMap<u64, Option<KvHash>>) -> Verdict {
+/// Returns whether a periodic timer has fired, and restarts it if so. The first call only starts the timer.
+fn poll_timer(now: Instant, due_at: &mut Option<Instant>, interval: Option<Duration>) -> bool {
+    let Some(interval) = interval else { return false };
+    let has_fired = due_at.is_some_and(|at| at <= now);
+    if has_fired || due_at.is_none() {
+        *due_at = Some(now + interval);
+    }
+    has_fired
+}
+
+/// Compares the local hash with the `responses` of the `peers`. A majority is counted among all members,
+/// including those that provided no comparable hash.
+fn compare_hashes(
+    local_id: u64,
+    local: KvHash,
+    peers: &[u64],
+    responses: &BTreeMap<u64, Option<KvHash>>,
+) -> Comparison {
     let comparable = |id: &u64| {
-        let hash = (*answers.get(id)?)?;
-        (hash.compacted == own.compacted).then_some((*id, hash.hash))
+        let hash = (*responses.get(id)?)?;
+        (hash.compacted == local.compacted).then_some((*id, hash.hash))
     };
-    let said: Vec<(u64, u32)> = others.iter().filter_map(comparable).chain([(own_id, own.hash)]).collect();
-    let members = others.len() + 1;
-    if said.iter().all(|(_, hash)| *hash == own.hash) {
-        return if said.len() == members { Verdict::Same } else { Verdict::Unknown };
+    let hashes: Vec<(u64, u32)> =
+        peers.iter().filter_map(comparable).chain([(local_id, local.hash)]).collect();
+    let member_count = peers.len() + 1;
+    if hashes.iter().all(|(_, hash)| *hash == local.hash) {
+        return if hashes.len() == member_count { Comparison::Equal } else { Comparison::Inconclusive };
     }
-    let count = |hash: u32| said.iter().filter(|(_, other)| *other == hash).count();
-    let majority = said.iter().map(|(_, hash)| *hash).find(|hash| count(*hash) > members / 2);
-    Verdict::Differ(match majority {
-        Some(majority) => said.into_iter().filter(|(_, hash)| *hash != majority).map(|(id, _)| id).collect(),
+    let count = |hash: u32| hashes.iter().filter(|(_, other)| *other == hash).count();
+    let majority = hashes.iter().map(|(_, hash)| *hash).find(|hash| count(*hash) > member_count / 2);
+    Comparison::Mismatch(match majority {
+        Some(majority) => {
+            hashes.into_iter().filter(|(_, hash)| *hash != majority).map(|(id, _)| id).collect()
+        }
         None => vec![ALL_MEMBERS],
     })
 }
@@ -370,30 +413,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_alone_is_blamed_and_without_a_majority_everybody() {
-        // The hash of each member, the first one's own; `?` cannot say, `~` has compacted something else.
-        let check = |hashes: &str, expected: Verdict| {
-            let said = |sign: char| {
-                let compacted = Revision(if sign == '~' { 9 } else { 5 });
-                let hash = KvHash { hash: u32::from(sign), compacted, revision: Revision(10) };
-                (sign != '?').then_some(hash)
+    fn mismatch_blames_the_minority_or_else_the_whole_cluster() {
+        // Each character is the hash of one member, starting with the local one. `?` means no hash, and `~` a
+        // hash relative to another compaction.
+        let check = |hashes: &str, expected: Comparison| {
+            let to_hash = |symbol: char| {
+                let compacted = Revision(if symbol == '~' { 9 } else { 5 });
+                let hash = KvHash { hash: u32::from(symbol), compacted, revision: Revision(10) };
+                (symbol != '?').then_some(hash)
             };
-            let mut all = (1..).zip(hashes.chars().map(said));
-            let own = all.next().and_then(|(_, own)| own).unwrap();
-            let answers: BTreeMap<u64, _> = all.collect();
-            let others: Vec<u64> = answers.keys().copied().collect();
-            assert_eq!(judge(1, own, &others, &answers), expected, "{hashes}");
+            let mut all = (1..).zip(hashes.chars().map(to_hash));
+            let local = all.next().and_then(|(_, local)| local).unwrap();
+            let responses: BTreeMap<u64, _> = all.collect();
+            let peers: Vec<u64> = responses.keys().copied().collect();
+            assert_eq!(compare_hashes(1, local, &peers, &responses), expected, "{hashes}");
         };
-        check("a", Verdict::Same);
-        check("aaa", Verdict::Same);
-        check("aa?", Verdict::Unknown);
-        check("a~a", Verdict::Unknown);
-        check("aab", Verdict::Differ(vec![3]));
-        check("baa", Verdict::Differ(vec![1]));
-        check("ab", Verdict::Differ(vec![ALL_MEMBERS]));
-        check("ab?", Verdict::Differ(vec![ALL_MEMBERS]));
-        check("abc", Verdict::Differ(vec![ALL_MEMBERS]));
-        check("aaabc", Verdict::Differ(vec![4, 5]));
-        check("aa?b~", Verdict::Differ(vec![ALL_MEMBERS]));
+        check("a", Comparison::Equal);
+        check("aaa", Comparison::Equal);
+        check("aa?", Comparison::Inconclusive);
+        check("a~a", Comparison::Inconclusive);
+        check("aab", Comparison::Mismatch(vec![3]));
+        check("baa", Comparison::Mismatch(vec![1]));
+        check("ab", Comparison::Mismatch(vec![ALL_MEMBERS]));
+        check("ab?", Comparison::Mismatch(vec![ALL_MEMBERS]));
+        check("abc", Comparison::Mismatch(vec![ALL_MEMBERS]));
+        check("aaabc", Comparison::Mismatch(vec![4, 5]));
+        check("aa?b~", Comparison::Mismatch(vec![ALL_MEMBERS]));
+    }
+
+    #[test]
+    fn inconclusive_compaction_check_falls_back_to_an_older_compaction() {
+        let mut checker = CorruptionChecker::default();
+        checker.begin_newest_compaction(vec![Revision(5), Revision(9)]);
+        for (revision, comparison) in [(9, Comparison::Inconclusive), (5, Comparison::Equal)] {
+            let check = checker.in_progress.take().unwrap();
+            assert!(
+                check.revision == Revision(revision) && is_compaction_request(check.request_id),
+                "{check:?}"
+            );
+            assert_eq!(checker.conclude(check, comparison), None);
+        }
+        assert!(checker.in_progress.is_none());
+        assert_eq!(checker.agreed_compaction, Revision(5));
     }
 }

@@ -1,25 +1,99 @@
-//! REWRITE: describe this module.
+//! The background work that keeps a member healthy.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `checkpoint`, [`checkpoint_meta`] | make the index durable, so that old WAL segments can be released |
+//! | `reclaim` | free the data that compactions have made obsolete |
+//! | `compaction_hash`, [`corruption_check`] | compute hashes, and compare them between members |
+//! | `disk_space`, `disk_reserve`, `quota` | handle a full disk and an exceeded storage quota |
+//! | `trim_memory` | return unused memory to the operating system |
+//! | `priority` | decide which iterations may spend time on reclaim and compaction hashes |
+//!
+//! Apart from writing a checkpoint's pages, all of this runs on the replica thread, in short slices between
+//! requests.
 
-// When the store's state goes to the index file.
-pub(crate) mod checkpoint;
-
-// What compaction made dead is given back.
-pub(crate) mod reclaim;
-
-// What a checkpoint's meta page says about the store.
+pub(super) mod checkpoint;
 pub mod checkpoint_meta;
-
-// Hashes that compactions leave.
-pub(crate) mod compaction_hash;
-
-// Whether members store the same.
+pub(super) mod compaction_hash;
 pub mod corruption_check;
+pub(super) mod disk_reserve;
+pub(super) mod disk_space;
+pub(super) mod priority;
+pub(super) mod quota;
+pub(super) mod reclaim;
+pub(super) mod trim_memory;
 
-// So is memory that nobody uses.
-pub(crate) mod trim_memory;
+use std::time::Instant;
 
-// A disk without room.
-pub(crate) mod disk_space;
+use super::{Config, WritableStore};
+use crate::wal::EntryId;
+use checkpoint::Checkpointer;
+use compaction_hash::CompactionHasher;
+use corruption_check::CorruptionChecker;
+use disk_reserve::DiskReserve;
+use disk_space::DiskSpaceMonitor;
+use priority::MaintenancePriority;
+use quota::StorageQuota;
+use reclaim::ReclaimTask;
+use trim_memory::MemoryTrimmer;
 
-// Which turns have time for that, and for hashes.
-pub(crate) mod priority;
+/// The maintenance components of one replica.
+#[derive(Debug)]
+pub(super) struct Maintenance {
+    pub checkpointer: Checkpointer,
+    pub reclaim: ReclaimTask,
+    pub hasher: CompactionHasher,
+    pub corruption_checker: CorruptionChecker,
+    pub disk_space: DiskSpaceMonitor,
+    pub reserve: DiskReserve,
+    pub quota: StorageQuota,
+    pub trimmer: MemoryTrimmer,
+    pub priority: MaintenancePriority,
+}
+
+impl Maintenance {
+    /// Creates the components for a member whose newest checkpoint includes the entries up to `checkpointed`.
+    /// `nonce` is the random number of this process run.
+    pub fn new(
+        config: &Config,
+        checkpointed: EntryId,
+        has_reserve_file: bool,
+        nonce: u64,
+        now: Instant,
+    ) -> Maintenance {
+        Maintenance {
+            checkpointer: Checkpointer::new(config, checkpointed),
+            reclaim: ReclaimTask::new(config.reclaim),
+            hasher: CompactionHasher::default(),
+            corruption_checker: CorruptionChecker::new(config, nonce),
+            disk_space: DiskSpaceMonitor::new(config),
+            reserve: DiskReserve::new(config.reserve_bytes, has_reserve_file, checkpointed.index > 0),
+            quota: StorageQuota::new(config.quota_bytes),
+            trimmer: MemoryTrimmer::new(now, config.sweep_interval),
+            priority: MaintenancePriority::default(),
+        }
+    }
+
+    /// Lets the tasks that had a cache miss continue after a load has completed.
+    pub fn on_loaded(&mut self) {
+        self.hasher.on_loaded();
+        self.corruption_checker.on_loaded();
+        self.reclaim.on_loaded();
+    }
+
+    /// Returns whether reclaim or a compaction hash can continue at once, without waiting for a timer.
+    pub fn can_continue(
+        &self,
+        pending_writes: usize,
+        is_fully_published: bool,
+        store: &WritableStore,
+    ) -> bool {
+        !priority::yields_to(pending_writes)
+            && (self.hasher.has_work() || (is_fully_published && self.reclaim.can_continue(store)))
+    }
+
+    /// Returns when unfinished reclaim or hashing needs an iteration even if no input arrives.
+    pub fn next_timeout(&self, now: Instant) -> Option<Instant> {
+        (self.hasher.has_work() || self.reclaim.has_work()).then(|| now + priority::POLL_INTERVAL)
+    }
+}

@@ -1,42 +1,53 @@
-//! Which turns have time for reclaim and for the hashes of compactions.
+//! Decides which iterations may spend time on reclaim and on compaction hashes.
 //!
-//! A write takes three turns, and would wait for a slice of upkeep in each. So upkeep stands back while a few writes are under way,
-//! and goes on between them.
+//! A write takes three iterations, and would be delayed by a slice of maintenance in each of them.
+//! Maintenance therefore yields while a few writes are pending, and runs in the gaps between them.
 
 use std::time::{Duration, Instant};
 
-use crate::replica::Replica;
+/// Maintenance yields only while at most this many writes are pending. Under heavier load there are no idle
+/// gaps, so yielding would starve it.
+const YIELD_WRITES_MAX: usize = 4;
 
-/// With more there is no between.
-const WRITES_MAX: usize = 4;
+/// Maximum time for which maintenance yields without running a slice, however slow the writes are.
+const YIELD_TIME_MAX: Duration = Duration::from_millis(1);
 
-/// It stands back for no longer at a time, however slow the writes are.
-const PATIENCE: Duration = Duration::from_millis(1);
+/// The timer interval for maintenance that has work but is yielding or rate limited.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// When to look again while there is something to do and no turn for it.
-pub(crate) const BREAK: Duration = Duration::from_millis(2);
+/// Tracks how long maintenance has been yielding.
+#[derive(Debug, Default)]
+pub struct MaintenancePriority {
+    last_allowed_at: Option<Instant>,
+}
 
-impl Replica {
-    /// Whether the turn that begins has time for upkeep.
-    pub(crate) fn begin_upkeep(&mut self, now: Instant) -> bool {
-        let has_time = !self.has_few_writes() || self.upkeep_at.is_none_or(|at| now >= at + PATIENCE);
-        if has_time {
-            self.upkeep_at = Some(now);
+impl MaintenancePriority {
+    /// Returns whether the iteration that begins at `now` may run maintenance.
+    pub fn begin_iteration(&mut self, now: Instant, pending_writes: usize) -> bool {
+        let is_allowed =
+            !yields_to(pending_writes) || self.last_allowed_at.is_none_or(|at| now >= at + YIELD_TIME_MAX);
+        if is_allowed {
+            self.last_allowed_at = Some(now);
         }
-        has_time
+        is_allowed
     }
+}
 
-    /// Whether a turn left upkeep that may go on at once.
-    pub(crate) fn has_upkeep(&self) -> bool {
-        !self.has_few_writes() && (self.hashing.has_work() || self.reclaims_on())
-    }
+/// Returns whether maintenance yields while this many writes are pending.
+pub fn yields_to(pending_writes: usize) -> bool {
+    (1..=YIELD_WRITES_MAX).contains(&pending_writes)
+}
 
-    /// When upkeep wants a turn although nothing comes in.
-    pub(crate) fn upkeep_timeout(&self, now: Instant) -> Option<Instant> {
-        (self.hashing.has_work() || self.reclaiming.has_work()).then(|| now + BREAK)
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::Clock;
 
-    fn has_few_writes(&self) -> bool {
-        (1..=WRITES_MAX).contains(&self.pending())
+    #[test]
+    fn maintenance_yields_to_a_few_writes_for_at_most_a_millisecond() {
+        let (clock, mut priority) = (Clock::new(), MaintenancePriority::default());
+        let allowed = [0, 1, 4, 5].map(|writes| priority.begin_iteration(clock.at(0), writes));
+        assert_eq!(allowed, [true, false, false, true]);
+        assert!(priority.begin_iteration(clock.at(1), 1));
     }
 }

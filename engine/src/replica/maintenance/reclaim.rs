@@ -1,274 +1,297 @@
-//! When reclaim goes on, how fast, and what it must not touch.
+//! Schedules and rate limits reclaim, which frees the data that compactions have made obsolete.
 //!
-//! A step is taken at the beginning of a turn, before anything is applied: then every answer of the turns before is with
-//! the driver, which has said by [`Replica::pin`] what is still being read. So the floor never passes a record that an
-//! answer names.
+//! [`crate::mvcc::reclaim`] does the work: it scans the history for obsolete records, removes their index
+//! entries, and rewrites the chunks of mostly obsolete files. Its *watermark* is the revision below which
+//! records may have been freed.
+//!
+//! A slice runs at the start of an iteration, before anything is applied. At that point the driver holds
+//! every response of the earlier iterations, and has reported the oldest revision that it still reads. The
+//! watermark therefore never passes a record that a response refers to.
 
 use std::time::{Duration, Instant};
 
-use super::priority::BREAK;
+use super::disk_reserve::DiskReserve;
+use super::priority::POLL_INTERVAL;
 use crate::mvcc::reclaim::{DEAD_PART, Spend};
-use crate::replica::{Coming, Event, Fatal, Replica};
-use crate::seeded::{self, Bug};
+use crate::replica::cache_miss::CacheLoader;
+use crate::replica::view::ViewPublisher;
+use crate::replica::{Fatal, WritableStore};
 use crate::types::Revision;
 
-/// How fast reclaim goes on, at most.
+/// Maximum bytes of rewriting that the rate limiter lets accumulate.
+const BURST_BYTES: u64 = 512 << 10;
+
+/// The rate limiter lets records accumulate for at most this many poll intervals.
+const BURST_POLL_INTERVALS: u32 = 2;
+
+/// The time within which reclaim aims to finish its backlog, however large it is. A server under full write
+/// load must not produce obsolete records faster than reclaim finds them.
+const BACKLOG_SECONDS: u64 = 15;
+
+/// Maximum number of extra steps per written record. More would cost a write more than its own work does.
+const ASSIST_STEPS_MAX: u64 = 2;
+
+/// Maximum number of written records that earn extra steps in one slice.
+const ASSIST_RECORDS_MAX: u64 = 1024;
+
+/// Number of removed index entries after which the version is published. Until then both versions are in
+/// memory.
+const UNPUBLISHED_REMOVALS_MAX: u64 = 512;
+
+/// Number of vacated history files that makes a checkpoint due while reclaim is still running. Only a
+/// checkpoint allows them to be deleted.
+const VACATED_FILES_MAX: usize = 4;
+
+/// On a full disk, rewriting pauses when more than this many bytes are waiting to be written.
+const QUEUED_BYTES_MAX: usize = 4 << 20;
+
+/// The base rate limits of reclaim. They are raised automatically, up to 16 times, when the backlog is large.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Bytes of chunks that are moved in a second.
+    /// Bytes of history chunks rewritten per second.
     pub bytes_per_second: u64,
-    /// Records looked at in a second, as long as that is fast enough: a scan that has more before it than `SCAN_SECONDS`
-    /// of them goes faster.
+    /// Records examined per second. A scan that would take more than 15 seconds at this rate runs faster.
     pub records_per_second: u64,
-    /// Records looked at in one turn.
+    /// Records examined in one slice.
     pub steps: u32,
 }
 
 impl Default for Pace {
-    /// A gigabyte in a quarter of a minute, a quarter of a core, and a tenth of a millisecond at a time. Slices that are much
-    /// shorter keep the core busy with turns, and then clients on the same processor wait for milliseconds.
+    /// Returns limits of about one gigabyte per 15 seconds and a quarter of a CPU, in slices of 0.1 ms. Much
+    /// shorter slices keep the thread busy with iterations, which delays clients on the same CPU by
+    /// milliseconds.
     fn default() -> Pace {
         Pace { bytes_per_second: 64 << 20, records_per_second: 250_000, steps: 96 }
     }
 }
 
 impl Pace {
-    /// As fast as it takes to get through `dead_bytes` in [`SCAN_SECONDS`], if this is too slow for that: whoever overwrites as
-    /// fast as can be must not fill the store with what is dead.
-    fn for_dead(self, dead_bytes: u64) -> Pace {
-        let times = (dead_bytes / SCAN_SECONDS / self.bytes_per_second.max(1)).clamp(1, 16);
+    /// Scales the limits up so that `backlog_bytes` are processed within [`BACKLOG_SECONDS`].
+    fn scaled_for(self, backlog_bytes: u64) -> Pace {
+        let factor = (backlog_bytes / BACKLOG_SECONDS / self.bytes_per_second.max(1)).clamp(1, 16);
         Pace {
-            bytes_per_second: self.bytes_per_second * times,
-            records_per_second: self.records_per_second * times,
-            steps: self.steps * times as u32,
+            bytes_per_second: self.bytes_per_second * factor,
+            records_per_second: self.records_per_second * factor,
+            steps: self.steps * factor as u32,
         }
     }
 }
 
-/// Bytes that may be saved up.
-const BURST_BYTES: u64 = 512 << 10;
-
-/// How long a scan may take, however much there is to scan: a server that is written to as fast as it can be must not make
-/// dead records faster than it finds them.
-const SCAN_SECONDS: u64 = 15;
-
-/// Steps beside the pace for each record that is written, at most. More would cost writers more than their own work.
-const ASSIST_STEPS_MAX: u64 = 2;
-
-/// Records that count for it in one turn.
-const ASSISTING_MAX: u64 = 1024;
-
-/// Index entries that may be removed before the version that lacks them is published: until then both are in memory.
-const UNPUBLISHED_MAX: u64 = 512;
-
-/// Vacated files that make a checkpoint due while reclaim goes on.
-const VACATED_MAX: usize = 4;
-
-/// Bytes that may wait for room on a full disk before no more chunks are moved.
-const QUEUED_MAX: usize = 4 << 20;
-
-/// Records that may be saved up are those of so many breaks.
-const SAVED_BREAKS: u32 = 2;
-
-/// What may be spent of something that comes at a constant rate, in millionths: turns are short, and nothing of it is lost.
-/// Who had to spend more waits until that has come in.
+/// A token bucket that counts in millionths of a token, so that frequent refills lose nothing to rounding.
+/// The balance may become negative.
 #[derive(Debug, Default)]
-struct Allowance(i64);
+struct TokenBucket(i64);
 
 const MILLION: i64 = 1_000_000;
 
-impl Allowance {
-    fn refill(&mut self, per_second: u64, micros: u64, most: u64) {
-        self.0 = (self.0 + (per_second * micros) as i64).min(most as i64 * MILLION);
+impl TokenBucket {
+    fn refill(&mut self, per_second: u64, elapsed_micros: u64, capacity: u64) {
+        self.0 = (self.0 + (per_second * elapsed_micros) as i64).min(capacity as i64 * MILLION);
     }
 
-    fn whole(&self) -> i64 {
+    fn available(&self) -> i64 {
         self.0 / MILLION
     }
 
-    fn spend(&mut self, spent: i64) {
-        self.0 -= spent * MILLION;
+    fn spend(&mut self, tokens: i64) {
+        self.0 -= tokens * MILLION;
     }
 }
 
-/// The state of reclaim's driver.
+/// The state of the replica, as input to [`ReclaimTask::poll`].
+#[derive(Clone, Copy, Debug)]
+pub struct ReclaimInput {
+    pub stopping: bool,
+    /// The highest watermark that affects no reader. It is `None` while that cannot be known, because entries
+    /// are unpublished or responses have not been taken.
+    pub limit: Option<Revision>,
+    /// Whether too much history is waiting to be written.
+    pub is_history_behind: bool,
+    /// Whether this iteration may spend time on maintenance.
+    pub may_maintain: bool,
+}
+
+/// Runs reclaim in rate-limited slices.
 #[derive(Debug, Default)]
-pub struct Reclaiming {
-    /// The oldest revision that somebody reads.
+pub struct ReclaimTask {
+    base_rate: Pace,
+    /// The oldest revision that the driver still reads.
     pin: Option<Revision>,
-    /// Something is being brought in.
-    cold: bool,
-    /// The last slice left something to do.
-    busy: bool,
-    /// What may be spent, as of `at`.
-    bytes: Allowance,
-    records: Allowance,
-    at: Option<Instant>,
-    /// Keys forgotten at the last publication.
-    shown: u64,
-    /// The last record at the slice before.
+    /// Whether reclaim waits for a load after a cache miss.
+    blocked: bool,
+    /// Whether the last poll left work to do.
+    unfinished: bool,
+    bytes: TokenBucket,
+    records: TokenBucket,
+    refilled_at: Option<Instant>,
+    /// The count of removed index entries when reclaim last caused a publication.
+    published_removals: u64,
+    /// The last sequence number of the history at the previous slice.
     last_seq: u64,
 }
 
-impl Reclaiming {
-    /// Something was brought in: try again.
-    pub fn warmed(&mut self) {
-        self.cold = false;
+impl ReclaimTask {
+    pub fn new(base_rate: Pace) -> ReclaimTask {
+        ReclaimTask { base_rate, ..ReclaimTask::default() }
     }
 
-    /// Whether it has something to do, now or when its pace allows.
+    pub fn oldest_pin(&self) -> Option<Revision> {
+        self.pin
+    }
+
+    pub fn set_pin(&mut self, oldest: Option<Revision>) {
+        self.pin = oldest;
+    }
+
+    pub fn on_loaded(&mut self) {
+        self.blocked = false;
+    }
+
+    /// Returns whether there is work to do, now or when the rate limit allows it.
     pub fn has_work(&self) -> bool {
-        self.busy && !self.cold
+        self.unfinished && !self.blocked
     }
 
-    /// `ahead` records are before a scan.
-    fn refill(&mut self, now: Instant, pace: Pace, ahead: u64) {
-        let since = self.at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
-        let micros = since.as_micros().min(1_000_000) as u64;
-        if micros > 0 || self.at.is_none() {
-            let records_per_second = pace.records_per_second.max(ahead / SCAN_SECONDS);
-            self.bytes.refill(pace.bytes_per_second, micros, BURST_BYTES);
-            let saved = records_per_second * (BREAK * SAVED_BREAKS).as_micros() as u64 / 1_000_000;
-            self.records.refill(records_per_second, micros, saved.max(u64::from(pace.steps)));
-            self.at = Some(now);
+    /// Returns whether there is work to do and the rate limit allows a slice now.
+    pub fn can_continue(&self, store: &WritableStore) -> bool {
+        self.has_work() && self.has_tokens(self.current_rate(store))
+    }
+
+    /// Refills the rate limiter and runs one slice if possible.
+    ///
+    /// Returns whether the store should be published to free the removed index entries. If it is, the caller
+    /// calls [`ReclaimTask::on_published`].
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        input: ReclaimInput,
+        reserve: &DiskReserve,
+        store: &mut WritableStore,
+        loader: &mut CacheLoader,
+        views: &mut ViewPublisher,
+    ) -> Result<bool, Fatal> {
+        let (rate, records_to_scan) = (self.current_rate(store), store.records_to_scan());
+        self.refill(now, rate, records_to_scan);
+        if input.stopping {
+            self.unfinished = false;
+            return Ok(false);
+        }
+        let Some(limit) = input.limit.filter(|_| !self.blocked) else { return Ok(false) };
+        // When space is scarce, a checkpoint must free the vacated files before more is rewritten. On a full
+        // disk rewritten chunks cannot be written at all, and only a few may wait in memory.
+        let history = store.history();
+        let awaits_checkpoint =
+            reserve.is_space_scarce() && (history.waits_for_checkpoint() || reserve.needs_checkpoint());
+        let awaits_space = history.is_full() && history.queued_bytes() > QUEUED_BYTES_MAX;
+        if awaits_checkpoint || input.is_history_behind || awaits_space {
+            self.unfinished = false;
+            return Ok(false);
+        }
+        store.reclaim_by_file(reserve.is_space_scarce());
+        self.unfinished = !store.reclaimed().is_done(limit);
+        if !self.unfinished {
+            self.last_seq = store.history().records().last_seq().0;
+            return Ok(false);
+        }
+        if !input.may_maintain || !self.has_tokens(rate) {
+            return Ok(false);
+        }
+
+        let steps = rate.steps + self.assist_steps(store, records_to_scan > 0);
+        let rewritten_before = store.reclaimed().tally().moved;
+        let granted = Spend { steps, bytes: self.bytes.available() };
+        let mut remaining = granted;
+        let outcome = store.reclaim(limit, &mut remaining);
+        self.bytes.spend(granted.bytes - remaining.bytes);
+        self.records.spend(i64::from(rate.steps.saturating_sub(remaining.steps)));
+        match outcome {
+            Ok(has_more) => self.unfinished = has_more,
+            Err(miss) => self.blocked = loader.request_load(store, &miss)?.is_loading(),
+        }
+        if store.reclaimed().tally().moved > rewritten_before {
+            // Until the next write, read views would otherwise keep requesting chunks that no longer exist.
+            views.send_deltas(store.history_mut());
+        }
+        let unpublished_removals = store.reclaimed().tally().forgotten - self.published_removals;
+        Ok(unpublished_removals >= UNPUBLISHED_REMOVALS_MAX || (!self.unfinished && !store.is_published()))
+    }
+
+    /// Records that the publication which [`ReclaimTask::poll`] requested has happened.
+    pub fn on_published(&mut self, store: &WritableStore) {
+        self.published_removals = store.reclaimed().tally().forgotten;
+    }
+
+    fn current_rate(&self, store: &WritableStore) -> Pace {
+        let history = store.history();
+        // Reclaim deliberately leaves a fraction of the history obsolete, so that part is not backlog.
+        self.base_rate.scaled_for(history.dead_bytes().saturating_sub(history.size() / DEAD_PART))
+    }
+
+    fn refill(&mut self, now: Instant, rate: Pace, records_to_scan: u64) {
+        let elapsed = self.refilled_at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
+        let micros = elapsed.as_micros().min(1_000_000) as u64;
+        if micros > 0 || self.refilled_at.is_none() {
+            let records_per_second = rate.records_per_second.max(records_to_scan / BACKLOG_SECONDS);
+            self.bytes.refill(rate.bytes_per_second, micros, BURST_BYTES);
+            let burst =
+                records_per_second * (POLL_INTERVAL * BURST_POLL_INTERVALS).as_micros() as u64 / 1_000_000;
+            self.records.refill(records_per_second, micros, burst.max(u64::from(rate.steps)));
+            self.refilled_at = Some(now);
         }
     }
 
-    /// Whether there is enough for a slice.
-    fn may_go_on(&self, pace: Pace) -> bool {
-        self.bytes.whole() > 0 && self.records.whole() >= i64::from(pace.steps)
+    /// Returns whether the rate limiter has enough tokens for one slice.
+    fn has_tokens(&self, rate: Pace) -> bool {
+        self.bytes.available() > 0 && self.records.available() >= i64::from(rate.steps)
+    }
+
+    /// Returns extra steps in proportion to the records written since the previous slice, like mutator
+    /// assists in Go's garbage collector. Iterations grow long under load, and one fixed slice per iteration
+    /// would fall behind.
+    ///
+    /// Scanning is cheap and gets the full amount. Rewriting gets more as the obsolete share grows, so that
+    /// the share stabilizes where reclaim keeps up.
+    fn assist_steps(&mut self, store: &WritableStore, is_scanning: bool) -> u32 {
+        let history = store.history();
+        let last_seq = history.records().last_seq().0;
+        let written = last_seq.saturating_sub(std::mem::replace(&mut self.last_seq, last_seq));
+        let steps_max = written.min(ASSIST_RECORDS_MAX) * ASSIST_STEPS_MAX;
+        let (obsolete, live) = (history.dead_bytes(), history.size() - history.dead_bytes());
+        (if is_scanning || obsolete >= live { steps_max } else { steps_max * obsolete / live }) as u32
     }
 }
 
-impl Replica {
-    /// The oldest revision that an answer under way, or a watcher, still needs: records it may name are kept. The driver
-    /// says so before each turn.
-    pub fn pin(&mut self, oldest: Option<Revision>) {
-        self.reclaiming.pin = oldest;
+/// Returns whether a checkpoint should be written now in order to free disk space. `is_reclaim_done` means
+/// that reclaim has nothing else left to do.
+pub fn needs_checkpoint(is_reclaim_done: bool, reserve: &DiskReserve, store: &WritableStore) -> bool {
+    let history = store.history();
+    reserve.needs_checkpoint()
+        || (history.waits_for_checkpoint() && (is_reclaim_done || reserve.is_space_scarce()))
+        || history.vacated().len() >= VACATED_FILES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::Clock;
+
+    #[test]
+    fn rate_grows_with_the_backlog_up_to_sixteen_times() {
+        let rate = Pace::default();
+        let steps =
+            [0, 3, 100].map(|factor| rate.scaled_for(factor * BACKLOG_SECONDS * rate.bytes_per_second).steps);
+        assert_eq!(steps, [rate.steps, 3 * rate.steps, 16 * rate.steps]);
     }
 
-    /// Whether the pin decides anything: there is something to give back. Else the driver need not look for it.
-    pub fn wants_pin(&self) -> bool {
-        !self.store.reclaimed().is_done(self.store.published().1.compacted)
-    }
-
-    /// Revisions from here on are whole. Nobody may begin to read below it.
-    pub fn floor(&self) -> Revision {
-        self.store.reclaimed().floor()
-    }
-
-    /// Up to where records may be freed now.
-    fn floor_allowed(&self) -> Revision {
-        let compacted = self.store.published().1.compacted;
-        let pin = self.reclaiming.pin.filter(|_| !seeded::is(Bug::IgnorePins));
-        // What a compaction leaves its hash of is kept until it has.
-        let sent = self.transfers.oldest().unwrap_or(compacted);
-        let compared = self.comparing.pin().unwrap_or(compacted);
-        let elsewhere =
-            self.outposts.floor().filter(|_| !seeded::is(Bug::IgnoreOutposts)).unwrap_or(compacted);
-        compacted
-            .min(self.hashed_up_to())
-            .min(compared)
-            .min(pin.unwrap_or(compacted))
-            .min(sent)
-            .min(elsewhere)
-    }
-
-    /// Whether everything that compaction up to `revision` made dead was given back: pages, records and files.
-    pub fn is_reclaimed(&self, revision: Revision) -> bool {
-        let reclaimed = self.store.reclaimed();
-        reclaimed.is_done(revision) && !self.store.history().is_releasing()
-    }
-
-    /// Whether checkpoints are all that reclaim waits for, or many files wait for one.
-    pub(crate) fn needs_checkpoint(&self) -> bool {
-        let history = self.store.history();
-        let done = !self.stopping && self.store.reclaimed().is_done(self.floor_allowed());
-        let hurries = done || self.reserve.is_scarce();
-        self.reserve.owes_checkpoint()
-            || (history.waits_for_checkpoint() && hurries)
-            || history.vacated().len() >= VACATED_MAX
-    }
-
-    /// Goes on for a slice, if nothing forbids it and the turn `has_time`.
-    pub(crate) fn reclaim(&mut self, now: Instant, has_time: bool) -> Result<(), Fatal> {
-        let (pace, ahead) = (self.pace(), self.store.records_to_scan());
-        self.reclaiming.refill(now, pace, ahead);
-        if self.stopping {
-            self.reclaiming.busy = false;
-            return Ok(());
-        }
-        if self.reclaiming.cold || self.has_answers() || !self.applies.is_settled() {
-            return Ok(());
-        }
-        // On a full disk moved chunks cannot be written; a few may wait.
-        let history = self.store.history();
-        let waits =
-            self.reserve.is_scarce() && (history.waits_for_checkpoint() || self.reserve.owes_checkpoint());
-        if waits || self.is_history_behind() || history.is_full() && history.queued_bytes() > QUEUED_MAX {
-            self.reclaiming.busy = false;
-            return Ok(());
-        }
-        self.store.reclaim_by_file(self.reserve.is_scarce());
-        let floor = self.floor_allowed();
-        self.reclaiming.busy = !self.store.reclaimed().is_done(floor);
-        if !self.reclaiming.busy {
-            self.reclaiming.last_seq = self.store.history().records().last_seq().0;
-            return Ok(());
-        }
-        if !has_time || !self.reclaiming.may_go_on(pace) {
-            return Ok(());
-        }
-        let assist = self.assist(ahead > 0);
-        let moved = self.store.reclaimed().tally().moved;
-        let given = Spend { steps: pace.steps + assist, bytes: self.reclaiming.bytes.whole() };
-        let mut left = given;
-        let outcome = self.store.reclaim(floor, &mut left);
-        self.reclaiming.bytes.spend(given.bytes - left.bytes);
-        self.reclaiming.records.spend(i64::from(pace.steps.saturating_sub(left.steps)));
-        match outcome {
-            Ok(more) => self.reclaiming.busy = more,
-            Err(cold) => self.reclaiming.cold = self.want(&cold)? != Coming::Now,
-        }
-        if self.store.reclaimed().tally().moved > moved {
-            // Other cores would go on asking for chunks that are no more, until something is written.
-            self.outposts.tell(self.store.history_mut());
-        }
-        let forgotten = self.store.reclaimed().tally().forgotten;
-        let many = forgotten - self.reclaiming.shown >= UNPUBLISHED_MAX;
-        let last = !self.reclaiming.busy && !self.store.is_published();
-        if (many || last) && self.show()? {
-            self.reclaiming.shown = forgotten;
-        }
-        Ok(())
-    }
-
-    /// Steps for what was written since the slice before, as a mutator assists Go's collector: under load turns grow long, and one
-    /// slice each would fall behind. A scan is cheap. Moving gets more the more is dead, and so settles where it keeps up.
-    fn assist(&mut self, is_scanning: bool) -> u32 {
-        let history = self.store.history();
-        let last_seq = history.records().last_seq().0;
-        let written = last_seq.saturating_sub(std::mem::replace(&mut self.reclaiming.last_seq, last_seq));
-        let most = written.min(ASSISTING_MAX) * ASSIST_STEPS_MAX;
-        let (dead, live) = (history.dead_bytes(), history.size() - history.dead_bytes());
-        (if is_scanning || dead >= live { most } else { most * dead / live }) as u32
-    }
-
-    /// Whether an answer is not with the driver yet, who cannot say what it names. A read that may go on needs no such care:
-    /// it has a pin, or starts over. And there is one in nearly every turn while something cold is read.
-    fn has_answers(&self) -> bool {
-        self.events.iter().any(|event| matches!(event, Event::Answer { .. }))
-    }
-
-    fn pace(&self) -> Pace {
-        let history = self.store.history();
-        // A part is left dead on purpose.
-        self.config.reclaim.for_dead(history.dead_bytes().saturating_sub(history.size() / DEAD_PART))
-    }
-
-    /// Whether a turn left reclaim something that it may do at once.
-    pub(crate) fn reclaims_on(&self) -> bool {
-        let may_go_on = self.applies.is_settled() && !self.reclaiming.cold;
-        self.reclaiming.busy && may_go_on && self.reclaiming.may_go_on(self.pace())
+    #[test]
+    fn overspent_bytes_delay_the_next_slice() {
+        let (clock, rate) = (Clock::new(), Pace { bytes_per_second: 1000, ..Pace::default() });
+        let mut task = ReclaimTask::new(rate);
+        task.refill(clock.at(0), rate, 0);
+        task.bytes.spend(100);
+        task.refill(clock.at(100), rate, 0);
+        assert!(!task.has_tokens(rate));
+        task.refill(clock.at(101), rate, 0);
+        assert!(task.has_tokens(rate));
     }
 }

@@ -1,30 +1,60 @@
-//! Memory that a busy time needed goes back to the system, a little at a time.
+//! Gradually returns memory that was needed under load to the operating system.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::mvcc::history::buffer_pool::Spare;
-use crate::replica::Replica;
+use crate::replica::WritableStore;
+use crate::replica::view::ViewPublisher;
 
-impl Replica {
-    /// Buffers for the history, which a driver with background threads may prepare.
-    pub fn spare_mut(&mut self) -> &mut Spare {
-        self.store.history_mut().spare_mut()
+/// Runs one step of memory trimming per interval.
+#[derive(Debug)]
+pub struct MemoryTrimmer {
+    interval: Duration,
+    next_at: Instant,
+}
+
+impl MemoryTrimmer {
+    pub fn new(now: Instant, interval: Duration) -> MemoryTrimmer {
+        MemoryTrimmer { interval, next_at: now }
     }
 
-    /// Takes the next step, if it is due and no command is half applied.
-    pub(crate) fn sweep(&mut self, now: Instant) {
-        if now < self.next_sweep || !self.applies.is_settled() {
+    /// Runs the next step if it is due. The store must be fully published. `is_idle` means that nothing has
+    /// been applied recently.
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        is_idle: bool,
+        store: &mut WritableStore,
+        views: &mut ViewPublisher,
+    ) {
+        if now < self.next_at {
             return;
         }
-        self.next_sweep = (self.next_sweep + self.config.sweep_interval).max(now);
-        self.store.pages_mut().sweep();
-        // A store in use keeps what its budget allows: the next list would have to bring it all back.
-        if self.is_at_rest(now) {
-            self.store.history_mut().sweep();
+        self.next_at = (self.next_at + self.interval).max(now);
+        store.pages_mut().sweep();
+        // A store that is in use keeps as much history cached as its budget allows. Otherwise the next large
+        // range request would have to load it all again.
+        if is_idle {
+            store.history_mut().sweep();
         }
-        if self.store.history().has_news() {
-            // Other cores would not hear of it until something is written.
-            self.outposts.tell(self.store.history_mut());
+        if store.history().has_news() {
+            // Read views would otherwise not receive these changes until the next write.
+            views.send_deltas(store.history_mut());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, empty_store};
+
+    #[test]
+    fn missed_steps_do_not_accumulate() {
+        let (clock, mut store, mut views) = (Clock::new(), empty_store(), ViewPublisher::default());
+        let mut trimmer = MemoryTrimmer::new(clock.at(0), Duration::from_millis(100));
+        for (now, next_at) in [(0, 100), (50, 100), (120, 200), (1000, 1000), (1000, 1100)] {
+            trimmer.poll(clock.at(now), false, &mut store, &mut views);
+            assert_eq!(trimmer.next_at, clock.at(next_at), "after polling at {now} ms");
         }
     }
 }

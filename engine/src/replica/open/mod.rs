@@ -1,37 +1,37 @@
-//! From a data directory to a replica: the index's newest checkpoint, the history it names, the log behind both.
+//! Opens a data directory and builds the [`Replica`].
 //!
-//! Blocks; nothing is served before it returns. No key is read: rows of the small tables are, and the one unfinished
-//! chunk of the history, and the log. What the log holds above the checkpoint is applied by the first turns.
+//! Opening installs a received Raft snapshot if there is one. It then reads the newest checkpoint of the
+//! index, the history that the checkpoint refers to, and the WAL. It blocks on the disk, but reads no keys:
+//! only the metadata tables, the one unfinished chunk of the history, and the WAL. The replica's first
+//! iterations apply the WAL entries after the checkpoint.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Instant;
 
 use raft::{
-    ConfState, Entry, EntryKind, HardState, LogIndex, LogPosition, MemberId, Promise, Raft, RestoreError,
-    Restored, Term,
+    ConfState, Entry, EntryKind, HardState, LogIndex, MemberId, Promise, Raft, RestoreError, Restored, Term,
 };
 
 use super::apply::ApplyQueue;
-use super::cluster::conf_change::Changes;
-use super::cluster::disk_stall::Bottleneck;
-use super::cluster::leader::Leadership;
-use super::cluster::leader_transfer::Handover;
-use super::cluster::local_member::Belonging;
-use super::lease::forward::Renewals;
-use super::maintenance::checkpoint::Checkpoints;
+use super::cache_miss::CacheLoader;
+use super::cluster::Cluster;
+use super::event::EventQueue;
+use super::lease::expiry::LeaseExpiry;
+use super::lease::forward::LeaseForwarder;
+use super::log::RaftLog;
+use super::maintenance::Maintenance;
 use super::maintenance::checkpoint_meta::{self, Members, Payload};
-use super::maintenance::compaction_hash::Hashing;
-use super::maintenance::corruption_check::Comparing;
-use super::maintenance::disk_space::Reserve;
+use super::message::Outbox;
 use super::propose::Proposals;
 use super::read_index::Reads;
-use super::snapshot::Transfers;
-use super::{Config, Replica};
+use super::snapshot::receive::SnapshotReceiver;
+use super::snapshot::send::SnapshotSender;
+use super::view::ViewPublisher;
+use super::{Config, Replica, WritableStore};
 use crate::auth::tokens::Tokens;
 use crate::auth::{self, Auth};
 use crate::disk::{Disk, FileName};
-use crate::lease::ids::LeaseIds;
 use crate::lease::record::{self, Lease};
 use crate::membership::record::Row;
 use crate::membership::{Roster, change};
@@ -42,7 +42,6 @@ use crate::mvcc::index::{self, Index, Root};
 use crate::mvcc::reclaim::{self, Reclaim, Saved};
 use crate::mvcc::store::{self, State, Store};
 use crate::pager::{self, MapError};
-use crate::replica::view::Outposts;
 use crate::request::AlarmKind;
 use crate::seeded::{self, Bug};
 use crate::snapshot::transfer::install;
@@ -50,40 +49,33 @@ use crate::types::LeaseId;
 use crate::wal::recover::{RecoverError, Standing, Voters};
 use crate::wal::{self, EntryId, Recovered};
 
-/// Why a data directory cannot be opened. Each is a sentence for the operator.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The reason why a data directory cannot be opened. Each message is meant for the operator.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The log.
+    /// The WAL cannot be read or written, or is corrupt.
+    #[error("{0}")]
     Log(RecoverError),
-    /// The index.
+    /// The index file cannot be opened, or is corrupt.
+    #[error("{0}")]
     Index(MapError),
-    /// The history.
+    /// The history files cannot be opened, or are corrupt.
+    #[error("{0}")]
     History(history::OpenError),
-    /// Log, index and history do not belong together, or hold what this version cannot read.
+    /// The WAL, the index and the history do not belong together, or contain data that this version cannot
+    /// decode.
+    #[error("{0}")]
     Mismatch(String),
-    /// What the log says contradicts itself.
+    /// The Raft state in the WAL is inconsistent.
+    #[error("cannot restore the Raft state from the WAL: {0}")]
     Raft(RestoreError),
-    /// The state that another member sent.
+    /// A Raft snapshot received from the leader cannot be installed.
+    #[error("{0}")]
     Transfer(install::Error),
 }
 
-impl std::fmt::Display for Error {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Error::Log(error) => error.fmt(f),
-            Error::Index(error) => error.fmt(f),
-            Error::History(error) => error.fmt(f),
-            Error::Mismatch(what) => f.write_str(what),
-            Error::Transfer(error) => error.fmt(f),
-            Error::Raft(error) => write!(f, "the log contradicts itself: {error:?}"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
-
 impl Error {
-    /// Whether it was for want of room on the disk: nothing is lost, and it can be tried again when there is some.
+    /// Returns whether the cause is a full disk. Nothing is lost in that case, and opening can be retried
+    /// once there is free space.
     pub fn is_full(&self) -> bool {
         match self {
             Error::Transfer(install::Error::NoRoom) => true,
@@ -96,24 +88,30 @@ impl Error {
     }
 }
 
-/// A replica and what an operator should know about how it was found.
+/// An opened replica, and the findings to report to the operator.
 pub struct Opened {
-    /// The replica; if it is the only voter, it leads as soon as its first blocks are durable.
+    /// The replica. If it is the only voter, it becomes the leader as soon as its first WAL blocks are
+    /// durable.
     pub replica: Replica,
-    /// Sentences for the log.
+    /// Messages to log as warnings.
     pub warnings: Vec<String>,
-    /// The directory was empty.
+    /// Whether the data directory had no WAL, so that the member is new.
     pub fresh: bool,
-    /// What was wrong with a state from another member, which was thrown away.
+    /// The reason why a received Raft snapshot was discarded, if one was.
     pub discarded: Option<install::Error>,
-    /// Entries above the checkpoint, to be applied again.
+    /// The number of WAL entries after the checkpoint, which are applied again.
     pub replayed: u64,
 }
 
-/// Opens, or begins, the data directory behind `disk`.
+/// Opens the data directory on `disk`, or initializes it if it is empty.
 ///
-/// `mapping` opens the index file for reading, where the file system shows writes in mappings. `nonce` is a random
-/// number of this start.
+/// `mapping` opens the index file for memory mapping. Pass it only on file systems where writes are visible
+/// through a mapping. `nonce` is a random number that identifies this process run.
+///
+/// # Errors
+///
+/// Returns an error if a file cannot be read or written, is corrupt, or does not match the other files. See
+/// [`Error::is_full`] for the case that can be retried.
 pub fn open(
     config: Config,
     disk: &mut dyn Disk,
@@ -131,74 +129,73 @@ pub fn open(
         }
         installed => installed.map_err(Error::Transfer)?,
     };
-    warnings.extend(installed.map(|index| format!("the leader's state up to entry {index} was installed")));
-    warnings.extend(discarded.as_ref().map(|error| format!("{error}; the leader will send it again")));
+    warnings.extend(
+        installed.map(|index| format!("installed a Raft snapshot from the leader, up to entry {index}")),
+    );
+    warnings.extend(
+        discarded.as_ref().map(|error| {
+            format!("{error}; discarded the received snapshot, and the leader will send it again")
+        }),
+    );
     let opened = pager::open(disk, mapping, config.map).map_err(Error::Index)?;
-    warnings.extend(opened.passed_over.as_ref().map(|error| format!("an older checkpoint is used: {error}")));
-    let found = Payload::found(&opened).map_err(Error::Mismatch)?;
+    warnings.extend(
+        opened
+            .passed_over
+            .as_ref()
+            .map(|error| format!("the newest checkpoint is unusable, so the previous one is used: {error}")),
+    );
+    let checkpoint = Payload::found(&opened).map_err(Error::Mismatch)?;
     let files = disk.list().map_err(|error| Error::History(history::OpenError::Disk(error)))?;
     let has_reserve = files.iter().any(|(file, _)| *file == FileName::Reserve);
-    let Held { mut store, loader, leases, members } = open_store(&config, disk, opened.writer, found)?;
-    let applied = found.map_or(EntryId::default(), |payload| payload.applied);
+    let OpenedStore { mut store, loader, leases, members } =
+        open_store(&config, disk, opened.writer, checkpoint)?;
+    let applied = checkpoint.map_or(EntryId::default(), |meta| meta.applied);
     let recovered = recover(&config, disk, applied, members.as_ref())?;
     if recovered.fresh && (applied.index > 0 || config.has_served) {
         return Err(Error::Mismatch(format!(
-            "the member has served and its index holds entries up to {}, but there is no log: restore the log directory \
-             that belongs to it",
+            "the WAL is missing, but this member has been started before (its index includes the entries up \
+             to {}). Restore the WAL directory that belongs to this data directory",
             applied.index
         )));
     }
     warnings.extend(recovered.warnings.iter().cloned());
-    let newest = newest_members(&recovered, members)?;
-    if let Some(newest) = newest.as_ref().filter(|_| store.roster().is_empty() && !is_told_by(&recovered)) {
+    let newest = newest_conf(&recovered, members)?;
+    if let Some(newest) =
+        newest.as_ref().filter(|_| store.roster().is_empty() && !replays_initial_members(&recovered))
+    {
         store.set_roster(Roster::of_ids(&newest.conf_state, &config.founders));
     }
     let (mut raft, conf_index) = open_raft(&config, &recovered, applied, newest)?;
-    // Only now do index, history and log belong together, and nothing was removed or begun before that was known.
+    // The index, the history and the WAL are now known to belong together. No history or WAL file may be
+    // deleted or created before this point.
     store.history().remove_strays(disk).map_err(Error::History)?;
     let wal = wal::open(disk, &recovered, config.wal, nonce).map_err(Error::Log)?;
     if raft.conf_state().voters == [MemberId(config.member)] {
-        // Nobody else could be the leader.
+        // No other member can be the leader, so there is no need to wait for an election timeout.
         raft.campaign();
     }
     let replica = Replica {
-        recovering: raft.is_recovering(),
+        log: RaftLog::new(wal, &recovered.hard_state, raft.is_recovering()),
         raft,
-        wal,
         store,
-        loader,
-        // Ids of this start follow the nonce, so that no entry of an earlier one answers a request of this.
+        loader: CacheLoader::new(loader),
+        // Request IDs start at the nonce, so that an entry from an earlier process run cannot complete a new
+        // request.
         proposals: Proposals::new(if seeded::is(Bug::ReuseRequestIds) { 0 } else { nonce }),
-        changes: Changes::default(),
-        belonging: Belonging::default(),
-        applies: ApplyQueue::new(applied, recovered.last().index),
-        reads: Reads::default(),
-        leadership: Leadership::default(),
-        handover: Handover::default(),
-        bottleneck: Bottleneck::default(),
-        hashing: Hashing::default(),
-        comparing: Comparing::new(nonce),
-        lessor: super::lease::lessor(&config, leases, now),
-        lease_ids: LeaseIds::new(config.member, nonce),
-        renewals: Renewals::new(nonce),
-        transfers: Transfers::new(nonce),
-        checkpoints: Checkpoints::new(applied),
-        upkeep_at: None,
-        reclaiming: Default::default(),
-        reserve: Reserve::new(config.reserve_bytes, has_reserve, applied.index > 0),
-        outposts: Outposts::default(),
+        applies: ApplyQueue::new(applied, recovered.last().index, config.checkpoint_idle),
+        reads: Reads::new(config.request_timeout),
+        cluster: Cluster::new(&config, conf_index),
+        leases: LeaseExpiry::new(&config, leases, nonce, now),
+        lease_forwarder: LeaseForwarder::new(&config, nonce),
+        snapshot_sender: SnapshotSender::new(nonce),
+        snapshot_receiver: SnapshotReceiver::new(config.member),
+        maintenance: Maintenance::new(&config, applied, has_reserve, nonce, now),
+        views: ViewPublisher::default(),
         tokens: Tokens::new(config.token_ttl, recovered.last().index),
-        events: Default::default(),
-        conf_index,
-        roster_changes: 0,
-        pushed: LogPosition(0),
-        logged: (recovered.hard_state.term, recovered.hard_state.vote),
-        logged_bytes: 0,
+        events: EventQueue::new(),
+        outbox: Outbox::new(config.member),
         next_tick: now + config.heartbeat,
-        next_sweep: now,
         stopping: false,
-        full_at: None,
-        raises_no_space: false,
         config,
     };
     Ok(Opened {
@@ -210,7 +207,7 @@ pub fn open(
     })
 }
 
-/// Reads the log of a member whose index names `members`.
+/// Reads the WAL of a member whose checkpoint has the configuration `members`.
 fn recover(
     config: &Config,
     disk: &mut dyn Disk,
@@ -219,100 +216,111 @@ fn recover(
 ) -> Result<Recovered, Error> {
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
     let voters = voters(config, members);
-    let refused = match wal::recover(disk, identity, applied, voters) {
-        Err(refused) if voters == Voters::Single => refused,
+    let error = match wal::recover(disk, identity, applied, voters) {
+        Err(error) if voters == Voters::Single => error,
         recovered => return recovered.map_err(Error::Log),
     };
-    // Others may have joined since the last checkpoint. Then the log says so, and they have what is missing here.
-    let found = wal::recover(disk, identity, applied, Voters::Group).ok();
-    let has_joined = |found: &Recovered| newest_voters(config, found, members.cloned()) == Ok(Voters::Group);
-    found.filter(has_joined).ok_or(Error::Log(refused))
+    // Voters may have joined since the last checkpoint. If the WAL shows that, they can supply the missing
+    // entries.
+    let recovered = wal::recover(disk, identity, applied, Voters::Group).ok();
+    let has_other_voters =
+        |recovered: &Recovered| newest_voters(config, recovered, members.cloned()) == Ok(Voters::Group);
+    recovered.filter(has_other_voters).ok_or(Error::Log(error))
 }
 
-/// Who else holds copies of what this member acknowledged, as far as the index knows. Whoever is wrong about it says
-/// "nobody", and damage is refused rather than repaired.
+/// Returns whether other voters hold copies of the entries that this member has acknowledged. A single voter
+/// must reject a corrupt WAL, whereas a member of a larger cluster can repair it from its peers.
 fn voters(config: &Config, members: Option<&Members>) -> Voters {
-    let own = MemberId(config.member);
-    let is_alone = match members {
-        Some(members) => members.conf_state.voters == [own],
-        None => config.founders.iter().map(|founder| founder.id).eq([config.member]),
+    let local_id = MemberId(config.member);
+    let is_sole_voter = match members {
+        Some(members) => members.conf_state.voters == [local_id],
+        None => config.founders.iter().map(|member| member.id).eq([config.member]),
     };
-    if is_alone { Voters::Single } else { Voters::Group }
+    if is_sole_voter { Voters::Single } else { Voters::Group }
 }
 
-/// The same by index and log together, also where the log is damaged: for a tool that cuts it.
+/// Returns whether the member on `disk` is the only voter, according to its index and its WAL. This also
+/// works on a corrupt WAL, and is meant for the offline tool that truncates one.
+///
+/// # Errors
+///
+/// Returns an error if the index or the WAL cannot be read.
 pub fn find_voters(config: &Config, disk: &mut dyn Disk) -> Result<Voters, Error> {
     let opened = pager::open(disk, None, config.map).map_err(Error::Index)?;
     let (mut applied, mut members) = (EntryId::default(), None);
-    if let Some(payload) = Payload::found(&opened).map_err(Error::Mismatch)? {
-        let mut index = Index::new(opened.writer, payload.root);
-        let misc = rows(&mut index, &mut pager::Loader::new(), disk, Table::Misc, misc_row)?;
-        applied = payload.applied;
-        members = misc.into_iter().find_map(|single| match single {
-            Single::Members(found) => Some(found),
+    if let Some(meta) = Payload::found(&opened).map_err(Error::Mismatch)? {
+        let mut index = Index::new(opened.writer, meta.root);
+        let misc = read_table(&mut index, &mut pager::Loader::new(), disk, Table::Misc, decode_misc_row)?;
+        applied = meta.applied;
+        members = misc.into_iter().find_map(|row| match row {
+            MiscRow::Conf(conf) => Some(conf),
             _ => None,
         });
     }
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
-    // One of a group does not refuse what is damaged.
+    // Recovery tolerates corruption if there are other voters.
     let recovered = wal::recover(disk, identity, applied, Voters::Group).map_err(Error::Log)?;
     newest_voters(config, &recovered, members)
 }
 
-/// Who votes, by the newest configuration in the log or the one of the index, `indexed`.
+/// Returns whether there are other voters in the newer of the WAL's configuration and the checkpoint's,
+/// `indexed`.
 fn newest_voters(config: &Config, recovered: &Recovered, indexed: Option<Members>) -> Result<Voters, Error> {
-    Ok(voters(config, newest_members(recovered, indexed)?.as_ref()))
+    Ok(voters(config, newest_conf(recovered, indexed)?.as_ref()))
 }
 
-/// Who votes, by the newest configuration that was in force; `indexed` is the one of the index.
-fn newest_members(recovered: &Recovered, indexed: Option<Members>) -> Result<Option<Members>, Error> {
+/// Returns the newer of the WAL's configuration and the checkpoint's, `indexed`.
+fn newest_conf(recovered: &Recovered, indexed: Option<Members>) -> Result<Option<Members>, Error> {
     let logged = match &recovered.conf_state {
-        Some(bytes) => Some(
-            Members::decode(bytes)
-                .ok_or_else(|| Error::Mismatch("the log holds a configuration that cannot be read".into()))?,
-        ),
+        Some(bytes) => Some(Members::decode(bytes).ok_or_else(|| {
+            Error::Mismatch("the WAL contains a cluster configuration that cannot be decoded".into())
+        })?),
         None => None,
     };
-    // A single member of an early version kept it in the log alone.
+    // Early versions stored the configuration of a single member only in the WAL.
     Ok(logged.into_iter().chain(indexed).max_by_key(|members| members.index))
 }
 
-/// Whether the entries to be applied begin with the founders, so that members are known by them.
-fn is_told_by(recovered: &Recovered) -> bool {
+/// Returns whether replay begins with the entries that add the initial members, and so rebuilds the
+/// membership itself.
+fn replays_initial_members(recovered: &Recovered) -> bool {
     recovered.boundary.index == 0
         && recovered.entries.first().is_some_and(|first| first.kind == checkpoint_meta::CONF_CHANGE)
 }
 
-/// The raft of this member, and the entry of the newest configuration change in its configuration.
+/// Restores or bootstraps Raft. Also returns the index of the newest change that its configuration includes.
 fn open_raft(
     config: &Config,
     recovered: &Recovered,
     applied: EntryId,
     newest: Option<Members>,
 ) -> Result<(Raft, u64), Error> {
-    let own = MemberId(config.member);
-    // What ended before the founding entries were durable has not begun; one that lost them to damage has, and may have
-    // voted. A single member of an early version wrote none.
-    let is_sound = recovered.standing == Standing::Sound;
-    let is_unborn = newest.is_none() && recovered.last().index == 0 && is_sound;
-    if is_unborn && !config.founders.is_empty() {
-        let founders = config.founders.iter().map(|one| (MemberId(one.id), change::founding_context(one)));
-        let founds = Raft::bootstrap(config.raft.clone(), founders).map_err(Error::Raft)?;
-        return Ok((founds, 0));
+    let local_id = MemberId(config.member);
+    // A member that stopped before its bootstrap entries were durable is still new. A member that lost them
+    // to corruption is not, because it may have voted. Early versions wrote no such entries for a single
+    // member.
+    let is_intact = recovered.standing == Standing::Sound;
+    let is_new = newest.is_none() && recovered.last().index == 0 && is_intact;
+    if is_new && !config.founders.is_empty() {
+        let initial_members =
+            config.founders.iter().map(|member| (MemberId(member.id), change::founding_context(member)));
+        let raft = Raft::bootstrap(config.raft.clone(), initial_members).map_err(Error::Raft)?;
+        return Ok((raft, 0));
     }
-    // One that joins has none before the leader sends it.
-    let founders = ConfState::new(config.founders.iter().map(|founder| MemberId(founder.id)), []);
-    let Members { conf_state, index } = newest.unwrap_or(Members { conf_state: founders, index: 0 });
+    // A joining member has an empty configuration until the leader sends one.
+    let initial_members = ConfState::new(config.founders.iter().map(|member| MemberId(member.id)), []);
+    let Members { conf_state, index } = newest.unwrap_or(Members { conf_state: initial_members, index: 0 });
     let recovering = match recovered.standing {
         Standing::Sound => None,
-        Standing::Recovering { promised } if conf_state.voters == [own] => {
+        Standing::Recovering { promised: acknowledged } if conf_state.voters == [local_id] => {
             return Err(Error::Mismatch(format!(
-                "the log lost entries up to {} that it had promised to keep, and no other member has them",
-                promised.index
+                "the WAL has lost acknowledged entries up to index {}, and there is no other voter to \
+                 recover them from. Restore this member from a backup",
+                acknowledged.index
             )));
         }
-        Standing::Recovering { promised } => {
-            Some(Promise { index: LogIndex(promised.index), term: Term(promised.term) })
+        Standing::Recovering { promised: acknowledged } => {
+            Some(Promise { index: LogIndex(acknowledged.index), term: Term(acknowledged.term) })
         }
     };
     let restored = Restored {
@@ -336,93 +344,108 @@ fn raft_entry(entry: &wal::Entry) -> Result<Entry, Error> {
     let kind = match entry.kind {
         checkpoint_meta::NORMAL => EntryKind::Normal,
         checkpoint_meta::CONF_CHANGE => EntryKind::ConfChange,
-        kind => return Err(Error::Mismatch(format!("log entry {} is of unknown kind {kind}", entry.index))),
+        kind => {
+            return Err(Error::Mismatch(format!(
+                "WAL entry {} has the unknown kind {kind}; a newer version of kontiki may have written it",
+                entry.index
+            )));
+        }
     };
     Ok(Entry { term: Term(entry.term), index: LogIndex(entry.index), kind, data: entry.data.clone() })
 }
 
-/// What an index file holds.
-struct Held {
-    store: Store<pager::Writer>,
+/// The state read from the index file and the history.
+struct OpenedStore {
+    store: WritableStore,
     loader: pager::Loader,
     leases: Vec<(LeaseId, Lease)>,
     members: Option<Members>,
 }
 
+/// Creates the empty store of a member that has no checkpoint.
+pub(super) fn create_store(
+    config: &Config,
+    disk: &mut dyn Disk,
+    writer: pager::Writer,
+) -> Result<WritableStore, Error> {
+    let mut index = Index::new(writer, Root::EMPTY);
+    // This row ensures that the tree is never empty, so that every version has a root page.
+    index.put_row(Table::Misc, b"format", &[1]).expect("a new tree has all its pages in memory");
+    let root = index.root().page;
+    index.pages_mut().publish(root, pager::Tag::default());
+    let start = history::Mark { last_main: State::INITIAL.revision.0, ..history::Mark::default() };
+    let history =
+        History::open(config.history, Vec::new(), start, Vec::new(), disk).map_err(Error::History)?;
+    Ok(Store::new(index, history, State::INITIAL, BTreeSet::new(), Reclaim::default()))
+}
+
+/// Opens the store at `checkpoint` and reads its metadata tables.
 fn open_store(
     config: &Config,
     disk: &mut dyn Disk,
     writer: pager::Writer,
-    found: Option<Payload>,
-) -> Result<Held, Error> {
+    checkpoint: Option<Payload>,
+) -> Result<OpenedStore, Error> {
     let mut loader = pager::Loader::new();
-    let Some(payload) = found else {
-        let mut index = Index::new(writer, Root::EMPTY);
-        // A tree is never empty, so that every version has a root page.
-        index.put_row(Table::Misc, b"format", &[1]).expect("a new tree misses no page");
-        let root = index.root().page;
-        index.pages_mut().publish(root, pager::Tag::default());
-        let nothing = history::Mark { last_main: State::INITIAL.revision.0, ..history::Mark::default() };
-        let history = History::open(config.history, Vec::new(), nothing, Vec::new(), disk);
-        let history = history.map_err(Error::History)?;
-        let store = Store::new(index, history, State::INITIAL, BTreeSet::new(), Reclaim::default());
-        return Ok(Held { store, loader, leases: Vec::new(), members: None });
+    let Some(meta) = checkpoint else {
+        let store = create_store(config, disk, writer)?;
+        return Ok(OpenedStore { store, loader, leases: Vec::new(), members: None });
     };
-    let mut index = Index::new(writer, payload.root);
-    let chunks = rows(&mut index, &mut loader, disk, Table::HistorySegment, ChunkInfo::decode)?;
+    let mut index = Index::new(writer, meta.root);
+    let chunks = read_table(&mut index, &mut loader, disk, Table::HistorySegment, ChunkInfo::decode)?;
     let alarms: BTreeSet<(u64, AlarmKind)> =
-        rows(&mut index, &mut loader, disk, Table::Alarm, |key, _| store::parse_alarm_row(key))?
+        read_table(&mut index, &mut loader, disk, Table::Alarm, |key, _| store::parse_alarm_row(key))?
             .into_iter()
             .collect();
-    let leases = rows(&mut index, &mut loader, disk, Table::Lease, record::parse_row)?;
-    let members_rows = rows(&mut index, &mut loader, disk, Table::Member, Row::parse)?;
-    let auth_rows = rows(&mut index, &mut loader, disk, Table::Auth, auth::record::parse_row)?;
-    let misc = rows(&mut index, &mut loader, disk, Table::Misc, misc_row)?;
+    let leases = read_table(&mut index, &mut loader, disk, Table::Lease, record::parse_row)?;
+    let members_rows = read_table(&mut index, &mut loader, disk, Table::Member, Row::parse)?;
+    let auth_rows = read_table(&mut index, &mut loader, disk, Table::Auth, auth::record::parse_row)?;
+    let misc = read_table(&mut index, &mut loader, disk, Table::Misc, decode_misc_row)?;
     let (mut saved, mut members) = (None, None);
-    for single in misc {
-        match single {
-            Single::Reclaim(found) => saved = Some(found),
-            Single::Members(found) => members = Some(found),
-            Single::Other => {}
+    for row in misc {
+        match row {
+            MiscRow::Reclaim(state) => saved = Some(state),
+            MiscRow::Conf(conf) => members = Some(conf),
+            MiscRow::Other => {}
         }
     }
-    let (reclaim, let_go, dead) = match saved {
+    let (reclaim, released, obsolete) = match saved {
         None => (Reclaim::default(), Vec::new(), 0),
         Some(saved) => (Reclaim::new(saved.clone()), saved.let_go, saved.active_dead),
     };
-    let history = History::open(config.history, chunks, payload.mark, let_go, disk);
+    let history = History::open(config.history, chunks, meta.mark, released, disk);
     let mut history = history.map_err(Error::History)?;
-    history.set_active_dead(dead);
-    let mut store = Store::new(index, history, payload.state, alarms, reclaim);
+    history.set_active_dead(obsolete);
+    let mut store = Store::new(index, history, meta.state, alarms, reclaim);
     store.set_roster(Roster::of_rows(members_rows));
     store.set_auth(Auth::of_rows(auth_rows));
-    Ok(Held { store, loader, leases, members })
+    Ok(OpenedStore { store, loader, leases, members })
 }
 
-/// A row of the table of single values.
-enum Single {
+/// A row of [`Table::Misc`], which holds individual values.
+enum MiscRow {
     Reclaim(Saved),
-    Members(Members),
+    Conf(Members),
     Other,
 }
 
-fn misc_row(key: &[u8], row: &[u8]) -> Option<Single> {
+fn decode_misc_row(key: &[u8], row: &[u8]) -> Option<MiscRow> {
     match key {
-        reclaim::ROW => Saved::decode(row).map(Single::Reclaim),
-        store::MEMBERS_ROW => Members::decode(row).map(Single::Members),
-        _ => Some(Single::Other),
+        reclaim::ROW => Saved::decode(row).map(MiscRow::Reclaim),
+        store::MEMBERS_ROW => Members::decode(row).map(MiscRow::Conf),
+        _ => Some(MiscRow::Other),
     }
 }
 
-/// Reads a small table, waiting for its pages.
-fn rows<T>(
+/// Reads and decodes all rows of a metadata table, blocking on the disk for missing pages.
+fn read_table<T>(
     index: &mut Index<pager::Writer>,
     loader: &mut pager::Loader,
     disk: &mut dyn Disk,
     table: Table,
-    read: impl Fn(&[u8], &[u8]) -> Option<T>,
+    decode: impl Fn(&[u8], &[u8]) -> Option<T>,
 ) -> Result<Vec<T>, Error> {
-    let mut found = Vec::new();
+    let mut decoded = Vec::new();
     let mut last: Option<Vec<u8>> = None;
     loop {
         let missing = {
@@ -433,26 +456,34 @@ fn rows<T>(
             };
             loop {
                 match rows.next() {
-                    Ok(None) => return Ok(found),
+                    Ok(None) => return Ok(decoded),
                     Ok(Some((key, value))) => {
-                        let row = read(key, &value);
-                        found.push(row.ok_or_else(|| unreadable(table, key))?);
+                        let row = decode(key, &value);
+                        decoded.push(row.ok_or_else(|| undecodable_row(table, key))?);
                         last = Some(key.to_vec());
                     }
                     Err(index::Error::Miss(page)) => break page,
-                    Err(damaged) => return Err(Error::Mismatch(damaged.to_string())),
+                    Err(error) => return Err(Error::Mismatch(error.to_string())),
                 }
             }
         };
         match loader.load(index.pages_mut(), disk, missing).map_err(Error::Index)? {
             pager::Wanted::Ready => {}
-            wanted => return Err(Error::Mismatch(format!("index page {} is {wanted:?}", missing.0))),
+            state => {
+                return Err(Error::Mismatch(format!(
+                    "cannot load index page {}: its state is {state:?}",
+                    missing.0
+                )));
+            }
         }
     }
 }
 
-fn unreadable(table: Table, key: &[u8]) -> Error {
-    Error::Mismatch(format!("table {table:?} of the index has a row {key:?} that this version cannot read"))
+fn undecodable_row(table: Table, key: &[u8]) -> Error {
+    Error::Mismatch(format!(
+        "cannot decode row {key:?} of table {table:?} in the index: it is corrupt, or a newer version of \
+         kontiki wrote it"
+    ))
 }
 
 #[cfg(test)]

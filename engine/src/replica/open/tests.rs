@@ -1,37 +1,31 @@
-//! Directories that are refused, and what is left of them.
+//! Tests of opening data directories that are incomplete, corrupt or on a full disk.
 
 use super::*;
 use crate::disk::Op;
 use crate::disk::mem::MemDisk;
 use crate::replica::force_new_cluster::make_alone;
-use crate::snapshot::transfer::{Head, Piece};
-use crate::types::{Member, Revision, Seq};
+use crate::replica::tests::fixtures::{Clock, snapshot_header};
+use crate::snapshot::transfer::Piece;
+use crate::types::Member;
 
-/// A member that has served, and a history file that its checkpoint does not name.
-#[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
-fn served() -> (Config, MemDisk, Instant) {
-    let (mut config, mut disk, now) = (Config::new(0xc1, 1, 7), MemDisk::new(), Instant::now());
+/// Returns a member that has been started before, with a stray history file that its checkpoint does not
+/// refer to.
+fn started_member() -> (Config, MemDisk, Instant) {
+    let (mut config, mut disk, now) = (Config::new(0xc1, 1, 7), MemDisk::new(), Clock::new().at(0));
     make_alone(config.clone(), &mut disk, 1 << 40, now).unwrap();
     disk.put(FileName::History(7), vec![1; 4096]);
     config.has_served = true;
     (config, disk, now)
 }
 
-/// A committed transfer that ends before its head says so.
-fn short_transfer() -> Vec<u8> {
-    let head = Head {
-        applied: EntryId { index: 1 << 20, term: 3 },
-        state: State { revision: Revision(7), compacted: Revision(-1) },
-        floor: Revision(3),
-        last_seq: Seq(8),
-        members: Members::default(),
-        rows: Vec::new(),
-    };
-    [Piece::Head(Box::new(head)).encode(), Piece::Chunks(Vec::new()).encode(), Piece::Commit.encode()]
+/// Returns a committed snapshot spool that has fewer records than its header announces.
+fn truncated_snapshot() -> Vec<u8> {
+    let header = snapshot_header(1 << 20);
+    [Piece::Head(Box::new(header)).encode(), Piece::Chunks(Vec::new()).encode(), Piece::Commit.encode()]
         .concat()
 }
 
-fn remove_logs(disk: &mut MemDisk) {
+fn remove_wal(disk: &mut MemDisk) {
     for (file, _) in disk.list().unwrap() {
         if matches!(file, FileName::Log(_) | FileName::LogSpare(_)) {
             disk.run(Op::Remove { file }).unwrap();
@@ -40,23 +34,23 @@ fn remove_logs(disk: &mut MemDisk) {
 }
 
 #[test]
-fn a_refused_start_removes_no_history() {
-    let (config, mut disk, now) = served();
-    let whole = disk.clone();
-    remove_logs(&mut disk);
-    let refused = open(config.clone(), &mut disk, None, 1 << 41, now).err().unwrap();
-    assert!(refused.to_string().contains("there is no log"), "{refused}");
+fn failed_open_deletes_no_history_file() {
+    let (config, mut disk, now) = started_member();
+    let intact = disk.clone();
+    remove_wal(&mut disk);
+    let error = open(config.clone(), &mut disk, None, 1 << 41, now).err().unwrap();
+    assert!(error.to_string().contains("the WAL is missing"), "{error}");
     assert!(disk.content(FileName::History(7)).is_some());
-    // One that belongs together is tidied up.
-    disk = whole;
+    // Opening the intact directory deletes the stray file.
+    disk = intact;
     open(config, &mut disk, None, 1 << 41, now).unwrap();
     assert!(disk.content(FileName::History(7)).is_none());
 }
 
 #[test]
-fn a_full_disk_opens_with_the_room_of_the_reserve() {
-    let (mut config, mut disk, now) = served();
-    // Entries may be longer than before, so that no segment that was made ready is long enough.
+fn full_disk_opens_after_the_reserve_is_deleted() {
+    let (mut config, mut disk, now) = started_member();
+    // Raise the maximum entry size, so that no preallocated segment is large enough.
     config.wal = wal::Config { segment_bytes_first: 12 << 20, ..wal::Config::default().for_entries(8 << 20) };
     disk.put(FileName::Reserve, vec![0; 16 << 20]);
     let mut used = 0;
@@ -73,36 +67,36 @@ fn a_full_disk_opens_with_the_room_of_the_reserve() {
 }
 
 #[test]
-fn a_member_that_lost_log_and_index_does_not_begin_anew() {
-    let (config, mut disk, now) = served();
-    remove_logs(&mut disk);
+fn member_that_lost_its_wal_and_index_does_not_start_empty() {
+    let (config, mut disk, now) = started_member();
+    remove_wal(&mut disk);
     disk.run(Op::Remove { file: FileName::Index }).unwrap();
-    let refused = open(config, &mut disk, None, 1 << 41, now).err().unwrap();
-    assert!(refused.to_string().contains("there is no log"), "{refused}");
+    let error = open(config, &mut disk, None, 1 << 41, now).err().unwrap();
+    assert!(error.to_string().contains("the WAL is missing"), "{error}");
     assert!(disk.content(FileName::History(7)).is_some());
 }
 
 #[test]
-fn a_damaged_transfer_is_thrown_away_and_the_member_goes_on() {
-    let (config, mut disk, now) = served();
-    disk.put(FileName::Incoming, short_transfer());
+fn corrupt_snapshot_is_discarded_and_the_member_starts() {
+    let (config, mut disk, now) = started_member();
+    disk.put(FileName::Incoming, truncated_snapshot());
     let opened = open(config.clone(), &mut disk, None, 1 << 41, now).unwrap();
     assert!(matches!(opened.discarded, Some(install::Error::Damaged(_))), "{:?}", opened.discarded);
     assert!(opened.warnings.iter().any(|warning| warning.contains("send it again")), "{:?}", opened.warnings);
     assert!(disk.content(FileName::Incoming).is_none());
 }
 
-/// Found by review: each took a whole segment, and there was no checkpoint that would have let one go.
+/// Regression test: each start used a whole WAL segment, and without a quorum no checkpoint ever released
+/// one.
 #[test]
-#[allow(clippy::disallowed_methods, reason = "an origin; only differences count")]
-fn starts_without_a_majority_do_not_fill_the_disk() {
-    let (mut config, mut disk, now) = (Config::new(0xc1, 1, 7), MemDisk::new(), Instant::now());
+fn restarts_without_a_quorum_do_not_fill_the_disk() {
+    let (mut config, mut disk, now) = (Config::new(0xc1, 1, 7), MemDisk::new(), Clock::new().at(0));
     config.founders = [1, 2, 3].map(|id| Member { id, ..Member::default() }).to_vec();
     for start in 1..=100 {
         open(config.clone(), &mut disk, None, start << 40, now).unwrap();
         config.has_served = true;
     }
-    let is_log = |file: &FileName| matches!(file, FileName::Log(_) | FileName::LogSpare(_));
-    let bytes: u64 = disk.list().unwrap().iter().filter(|(file, _)| is_log(file)).map(|(_, len)| len).sum();
+    let is_wal = |file: &FileName| matches!(file, FileName::Log(_) | FileName::LogSpare(_));
+    let bytes: u64 = disk.list().unwrap().iter().filter(|(file, _)| is_wal(file)).map(|(_, len)| len).sum();
     assert!(bytes < 16 << 20, "{bytes} bytes");
 }

@@ -1,4 +1,5 @@
-//! What a front needs of the member behind it, wherever the front is.
+//! The interface through which the service layer reads a member, on the replica thread or on a frontend
+//! thread.
 
 use std::time::Instant;
 
@@ -11,44 +12,55 @@ use crate::replica::{CallId, Fatal, ReadStart, Replica};
 
 use super::{Outpost, Visit};
 
-/// What a member is at the moment.
+/// The identity and current role of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: u64,
-    /// This member.
+    /// The ID of this member.
     pub member: u64,
-    /// Raft's term.
+    /// The current Raft term.
     pub term: u64,
-    /// Who leads, if that is known.
+    /// The ID of the leader, if one is known.
     pub leader: Option<u64>,
-    /// Whether the member has no vote.
+    /// Whether this member is a learner.
     pub is_learner: bool,
-    /// Whether anybody is asked who it is. Then other cores pass everything on.
+    /// Whether authentication is enabled. If so, frontend threads forward every call to the replica thread.
     pub asks_who: bool,
 }
 
-/// A member as a front sees it: the [`Replica`] on its own core, a [`Visit`] on others.
+/// Read access to a member. [`Replica`] implements it on the replica thread, and [`ReadGuard`] on frontend
+/// threads.
 pub trait Backend {
-    /// How pages of the index are reached.
+    /// The type through which index pages are read.
     type Pages: ReadPages;
 
-    /// What is published.
+    /// Returns a view of the published version of the store.
     fn view(&self) -> View<'_, Self::Pages>;
 
-    /// What the member is.
+    /// Returns the identity and current role of the member.
     fn standing(&self) -> Standing;
 
-    /// Users and roles; none where others are asked about them.
+    /// Returns the users and roles. They are available only on the replica thread, so frontend threads get
+    /// `None`.
     fn auth_here(&self) -> Option<&Auth>;
 
-    /// Has brought in what a read found cold; the call hears by [`Event::Go`](crate::replica::Event::Go).
-    fn fetch(&mut self, cold: &Cold, call: CallId) -> Result<(), Fatal>;
+    /// Starts loading the page or record that a read missed. Emits
+    /// [`Event::Resume`](crate::replica::Event::Resume) for `call` when the read should be retried.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal::Damaged`] if the data is corrupt.
+    fn fetch(&mut self, miss: &Cold, call: CallId) -> Result<(), Fatal>;
 
-    /// Begins a linearizable read.
+    /// Begins a linearizable read; see [`Replica::read_index`].
     fn read_index(&mut self, now: Instant, call: CallId) -> ReadStart;
 
-    /// The replica, for what other cores pass on to its own. Panics elsewhere.
+    /// Returns the replica, for the calls that only the replica thread can serve.
+    ///
+    /// # Panics
+    ///
+    /// Panics on a frontend thread, which must forward such calls instead.
     fn replica(&mut self) -> &mut Replica;
 }
 
@@ -67,8 +79,8 @@ impl Backend for Replica {
         Some(Replica::auth(self))
     }
 
-    fn fetch(&mut self, cold: &Cold, call: CallId) -> Result<(), Fatal> {
-        Replica::fetch(self, cold, call)
+    fn fetch(&mut self, miss: &Cold, call: CallId) -> Result<(), Fatal> {
+        Replica::fetch(self, miss, call)
     }
 
     fn read_index(&mut self, now: Instant, call: CallId) -> ReadStart {
@@ -95,8 +107,8 @@ impl<B: Backend> Backend for &mut B {
         (**self).auth_here()
     }
 
-    fn fetch(&mut self, cold: &Cold, call: CallId) -> Result<(), Fatal> {
-        (**self).fetch(cold, call)
+    fn fetch(&mut self, miss: &Cold, call: CallId) -> Result<(), Fatal> {
+        (**self).fetch(miss, call)
     }
 
     fn read_index(&mut self, now: Instant, call: CallId) -> ReadStart {
@@ -108,12 +120,12 @@ impl<B: Backend> Backend for &mut B {
     }
 }
 
-/// What a core has of the member: the [`Replica`], or an [`Outpost`].
+/// A thread's long-lived handle to the member: the [`Replica`] itself, or a [`ReadView`].
 pub trait Host: 'static {
-    /// The member for one synchronous slice.
+    /// Access to the member for one synchronous slice of work.
     type Visit<'a>: Backend;
 
-    /// Begins a slice.
+    /// Begins a slice of work. On a frontend thread this pins the newest published version.
     fn visit(&mut self) -> Self::Visit<'_>;
 }
 

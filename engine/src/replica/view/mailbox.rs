@@ -1,4 +1,7 @@
-//! What the state core and an outpost write to. Locks are held for a few moves of memory, never while anything is done.
+//! The state shared between the replica thread and one read view.
+//!
+//! Locks are held only to move or copy data into or out of a queue. Atomic flags let either side skip the
+//! lock when its queue is empty.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -11,109 +14,105 @@ use crate::mvcc::history::Records;
 use crate::mvcc::history::delta::{Lent, News};
 use crate::replica::CallId;
 
-/// An outpost with something to say.
+/// A request from a read view to the replica thread.
 #[derive(Clone, Debug)]
-pub enum Ask {
-    /// Which index must a read see?
-    Read(CallId),
-    /// This is cold.
-    Fetch(Cold, CallId),
+pub enum ViewRequest {
+    /// Requests a reply once a linearizable read may be served.
+    ReadIndex(CallId),
+    /// Requests the data behind a cache miss.
+    Load(Cold, CallId),
 }
 
-/// The state core's answer.
+/// The replica thread's reply to a [`ViewRequest`].
 #[derive(Debug)]
-pub struct Told {
+pub struct ViewReply {
     pub call: CallId,
-    /// The call may go on, or why not.
+    /// The history data that was loaded, which is empty for other requests, or the error for the call.
     pub outcome: Result<Lent, ApiError>,
 }
 
-/// What waits for an outpost.
+/// The updates that a read view has not taken yet.
 #[derive(Debug, Default)]
 pub struct Inbox {
-    /// All records, if the outpost has none or too much has happened since it looked.
+    /// A complete copy of the history's directory, if the view is new or has fallen too far behind.
     pub records: Option<Box<Records>>,
-    /// What happened after those.
-    pub news: VecDeque<News>,
-    pub told: Vec<Told>,
-    pub standing: Standing,
+    /// The changes to the history after that copy, or after the view's last update.
+    pub deltas: VecDeque<News>,
+    pub replies: Vec<ViewReply>,
+    pub status: Standing,
 }
 
-/// Between the state core and one outpost.
+/// The two-way channel between the replica thread and one read view.
 #[derive(Debug, Default)]
-pub struct Wire {
+pub struct Mailbox {
     inbox: Mutex<Inbox>,
-    /// There is something in it.
-    full: AtomicBool,
-    asks: Mutex<Vec<Ask>>,
-    /// There are some.
-    asked: AtomicBool,
-    pub floor: Floor,
-    sure: AtomicBool,
-    /// The outpost wants to hear of each publication at once.
-    listens: AtomicBool,
+    has_updates: AtomicBool,
+    requests: Mutex<Vec<ViewRequest>>,
+    has_requests: AtomicBool,
+    pub watermark: Floor,
+    local_reads_linearizable: AtomicBool,
+    wake_on_publish: AtomicBool,
 }
 
-impl Wire {
-    /// State core: puts something into the inbox.
-    pub fn tell(&self, put: impl FnOnce(&mut Inbox)) {
-        put(&mut open(&self.inbox));
-        self.full.store(true, Ordering::Release);
+impl Mailbox {
+    /// Lets `update` modify the inbox. The replica thread calls this.
+    pub fn update_inbox(&self, update: impl FnOnce(&mut Inbox)) {
+        update(&mut lock(&self.inbox));
+        self.has_updates.store(true, Ordering::Release);
     }
 
-    /// Outpost: takes what is there.
-    pub fn take(&self) -> Option<Inbox> {
-        if !self.full.load(Ordering::Acquire) {
+    /// Takes the contents of the inbox, if it has been updated. The view calls this.
+    pub fn take_inbox(&self) -> Option<Inbox> {
+        if !self.has_updates.load(Ordering::Acquire) {
             return None;
         }
-        let mut inbox = open(&self.inbox);
-        self.full.store(false, Ordering::Relaxed);
-        let standing = inbox.standing;
-        Some(std::mem::replace(&mut inbox, Inbox { standing, ..Inbox::default() }))
+        let mut inbox = lock(&self.inbox);
+        self.has_updates.store(false, Ordering::Relaxed);
+        let status = inbox.status;
+        Some(std::mem::replace(&mut inbox, Inbox { status, ..Inbox::default() }))
     }
 
-    /// Outpost: asks.
-    pub fn ask(&self, asks: &mut Vec<Ask>) {
-        open(&self.asks).append(asks);
-        self.asked.store(true, Ordering::Release);
+    /// Moves `requests` into the mailbox. The view calls this.
+    pub fn send_requests(&self, requests: &mut Vec<ViewRequest>) {
+        lock(&self.requests).append(requests);
+        self.has_requests.store(true, Ordering::Release);
     }
 
-    /// State core: what was asked.
-    pub fn take_asks(&self) -> Vec<Ask> {
-        if !self.asked.load(Ordering::Acquire) {
+    /// Takes the queued requests. The replica thread calls this.
+    pub fn take_requests(&self) -> Vec<ViewRequest> {
+        if !self.has_requests.load(Ordering::Acquire) {
             return Vec::new();
         }
-        let mut asks = open(&self.asks);
-        self.asked.store(false, Ordering::Relaxed);
-        std::mem::take(&mut asks)
+        let mut requests = lock(&self.requests);
+        self.has_requests.store(false, Ordering::Relaxed);
+        std::mem::take(&mut requests)
     }
 
-    /// Whether the published version holds all that any client was told of, by whomever.
-    pub fn sure(&self) -> bool {
-        self.sure.load(Ordering::SeqCst)
+    /// Returns whether the published version contains every write that any member has acknowledged.
+    pub fn local_reads_linearizable(&self) -> bool {
+        self.local_reads_linearizable.load(Ordering::SeqCst)
     }
 
-    /// State core: says so, or takes it back.
-    pub fn set_sure(&self, sure: bool) {
-        self.sure.store(sure, Ordering::SeqCst);
+    pub fn set_local_reads_linearizable(&self, is_linearizable: bool) {
+        self.local_reads_linearizable.store(is_linearizable, Ordering::SeqCst);
     }
 
-    /// Whether the outpost is to be woken by each publication.
+    /// Returns whether the view's thread wants to be woken by every publication.
     ///
-    /// State core: looks after it has told something. The outpost says that it listens, and then looks once more, with the
-    /// fence of its pin between; so one of both sees the other's.
-    pub fn listens(&self) -> bool {
+    /// The replica thread checks this after updating the inbox. The view sets the flag and then checks the
+    /// inbox again, with the fence of its pin in between. At least one side therefore sees the other's write,
+    /// and no wakeup is lost.
+    pub fn wakes_on_publish(&self) -> bool {
         fence(Ordering::SeqCst);
-        self.listens.load(Ordering::Relaxed)
+        self.wake_on_publish.load(Ordering::Relaxed)
     }
 
-    /// Outpost: says so.
-    pub fn set_listens(&self, listens: bool) {
-        self.listens.store(listens, Ordering::Relaxed);
+    pub fn set_wake_on_publish(&self, enabled: bool) {
+        self.wake_on_publish.store(enabled, Ordering::Relaxed);
     }
 }
 
-/// Whoever panics inside ends the process.
-fn open<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+/// Locks `mutex`. Poisoning is ignored, because a panic on any thread ends the process.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

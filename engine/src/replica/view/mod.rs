@@ -1,48 +1,45 @@
-//! Other cores that serve clients: reads and watchers from what the state core has published, without asking it.
+//! Read views, with which frontend threads serve reads and watches without involving the replica thread.
 //!
-//! An [`Outpost`] lives on such a core. It reads the same pages of the index as the state core (`map::Reader`) and has
-//! [`Records`](crate::mvcc::history::Records) of its own, which follow the history. What it cannot know by itself it asks
-//! for: the index of a linearizable read, and what it finds cold. Everything else (writes, leases, members) its core passes
-//! on as a client of the state core would.
+//! The *replica thread* owns the [`Replica`](super::Replica). Each *frontend thread* serves client
+//! connections and owns a [`ReadView`]. The view reads the same index pages as the replica, through a
+//! `pager::Reader`. It keeps its own [`Records`](crate::mvcc::history::Records), the directory of the
+//! history, which it updates from the *deltas* that the replica thread sends. It sends a request to the
+//! replica thread only for a read index or after a cache miss. The frontend thread forwards all other calls
+//! (writes, leases, membership) to the replica thread as a client would.
 //!
 //! ```text
-//!   another core                                    state core
-//!   Outpost ── visit ─► Visit (a Backend)           Outposts, inside of the replica
-//!      │  asks ───────────── Wire ────────────► advance
-//!      │  news, answers ◄─── Wire ────────────── tell, before each publication
-//!      └─ floor ──────────── Wire ────────────► what reclaim leaves alone
+//!   frontend thread                                 replica thread
+//!   ReadView ── pin ─► ReadGuard (a ReadStore)      ViewPublisher, inside the replica
+//!      │  requests ───────── Mailbox ─────────► served in the next iteration
+//!      │  deltas, replies ◄─ Mailbox ────────── deltas are sent before each publication
+//!      └─ watermark ──────── Mailbox ─────────► limits reclaim
 //! ```
 //!
-//! # Why an answer is never older than it may be
+//! # Reads are never too old
 //!
-//! 1. The state core puts news into the wire, and then publishes the version that they belong to. An outpost pins a version,
-//!    and then takes the news: its records reach at least as far as its index.
-//! 2. What tells a read to go on is taken out of the wire *before* the version is pinned that it is served from.
-//! 3. As long as one member votes and leads, whatever was answered is published. `Wire::sure` says so, and is looked at
-//!    after the version was pinned; it is taken back before this member's vote can leave.
+//! 1. The replica thread puts deltas into the mailbox and then publishes the version that they belong to. A
+//!    view pins a version and then takes the deltas. Its records therefore reach at least as far as its
+//!    index.
+//! 2. The reply that resumes a read is taken from the mailbox *before* the version that serves the read is
+//!    pinned.
+//! 3. While the member is the leader and the only voter, every acknowledged write is published, so a
+//!    linearizable read needs no read index. A flag in the mailbox signals this. The view checks the flag
+//!    after pinning a version, and the replica thread clears it before this member's vote can be sent.
 //!
-//! # Why nothing is reclaimed under a reader
+//! # Nothing is reclaimed under a reader
 //!
-//! A visit first writes down the compaction it knows of as its floor, then pins the newest version. The state core publishes
-//! a compaction first, and then looks at the floors. One of both comes first (each has a fence between its two steps): so
-//! either reclaim stays below the floor, or the visit sees the compaction and reads nothing below it.
+//! A view first stores the newest compaction revision that it knows as its watermark, and then pins the
+//! newest version. The replica thread first publishes a compaction, and then reads the watermarks. Each side
+//! has a fence between its two steps, so at least one sees the other's first step. Either reclaim stays below
+//! the watermark, or the view sees the compaction and reads nothing below it.
 
-// What a front needs of the member behind it.
 mod backend;
-
-// What reclaim leaves alone for readers.
+mod mailbox;
+mod publisher;
+mod reader;
 mod watermark;
 
-// What both sides write to.
-mod mailbox;
-
-// The side of the other core.
-mod reader;
-
-// The side of the state core.
-mod publisher;
-
 pub use backend::{Backend, Host, Standing};
-pub(crate) use publisher::Outposts;
+pub(super) use publisher::ViewPublisher;
 pub use reader::{Outpost, Visit};
 pub use watermark::Floor;

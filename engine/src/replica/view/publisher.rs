@@ -1,140 +1,180 @@
-//! The side of the state core.
+//! The replica thread's side of the read views: it publishes versions to them and replies to their requests.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::mailbox::{Ask, Told, Wire};
+use super::mailbox::{Mailbox, ViewReply, ViewRequest};
 use super::{Outpost, Standing};
 use crate::error::ApiError;
 use crate::mvcc::Cold;
 use crate::mvcc::history::History;
 use crate::mvcc::history::delta::Lent;
+use crate::mvcc::index::Root;
+use crate::mvcc::published::Published;
+use crate::mvcc::store::State;
 use crate::pager::Reader;
-use crate::replica::CallId;
+use crate::replica::{CallId, Caller, WritableStore};
 use crate::types::Revision;
 
-/// News that may wait for an outpost. One that took none for so long gets all records anew, which are shared, and no copy
-/// of everything that was written meanwhile.
-const NEWS_MAX: usize = 4096;
+/// If more than this many history deltas queue up for a view, they are dropped and replaced by a copy of the
+/// chunk directory. Chunk data is shared, so the copy is cheap.
+const QUEUED_DELTAS_MAX: usize = 4096;
 
-/// An outpost that need not hear of publications is woken when so many news wait.
-const NEWS_LATE: usize = 256;
+/// A view that does not need every publication is woken anyway when more than this many deltas are queued.
+const WAKE_AFTER_DELTAS: usize = 256;
 
-/// All outposts of a member.
+/// The read views of one replica.
 #[derive(Debug, Default)]
-pub struct Outposts {
-    all: Vec<Post>,
-    waiting: HashMap<CallId, Waiting>,
-    asked: u64,
+pub struct ViewPublisher {
+    views: Vec<ViewHandle>,
+    /// The requests that the replica is working on, by the number in their [`Caller::View`].
+    pending: HashMap<u64, PendingRequest>,
+    next_request_id: u64,
 }
 
 #[derive(Debug)]
-struct Post {
-    wire: Arc<Wire>,
-    standing: Standing,
-    /// It has records.
-    begun: bool,
-    /// Its bell is to be rung.
-    called: bool,
+struct ViewHandle {
+    mailbox: Arc<Mailbox>,
+    /// The status that was last sent to the view.
+    status: Standing,
+    /// Whether the view has been sent its first copy of the chunk directory.
+    is_initialized: bool,
+    needs_wakeup: bool,
 }
 
-/// A question under way.
 #[derive(Debug)]
-struct Waiting {
-    post: usize,
+struct PendingRequest {
+    /// The index of the requesting view.
+    view: usize,
     call: CallId,
-    cold: Option<Cold>,
+    miss: Option<Cold>,
 }
 
-impl Outposts {
-    /// One more; it has nothing to read before the next publication.
+impl ViewPublisher {
+    /// Adds a view. It must not be read before the next publication.
     pub fn add(&mut self, reader: Reader) -> Outpost {
-        let wire = Arc::new(Wire::default());
-        let standing = Standing::default();
-        self.all.push(Post { wire: Arc::clone(&wire), standing, begun: false, called: false });
-        Outpost::new(reader, wire)
+        let mailbox = Arc::new(Mailbox::default());
+        self.views.push(ViewHandle {
+            mailbox: Arc::clone(&mailbox),
+            status: Standing::default(),
+            is_initialized: false,
+            needs_wakeup: false,
+        });
+        Outpost::new(reader, mailbox)
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.views.is_empty()
     }
 
-    /// A version is about to be published: what it holds is told first.
-    pub fn tell(&mut self, history: &mut History) {
-        if self.all.is_empty() {
+    /// Makes the version with this `root` and `state` visible to other threads. The history deltas are sent
+    /// first, so that no view sees an index entry whose record it does not know.
+    pub fn publish(&mut self, store: &mut WritableStore, root: Root, state: State) {
+        self.send_deltas(store.history_mut());
+        let next_seq = store.history().next_seq();
+        store.pages_mut().publish(root.page, Published { root, state, next_seq }.tag());
+    }
+
+    /// Sends every view the changes to the history since the last call.
+    pub fn send_deltas(&mut self, history: &mut History) {
+        if self.views.is_empty() {
             return;
         }
         history.begin_news();
-        let news = history.take_news();
-        for post in &mut self.all {
-            let mut waiting = 0;
-            post.wire.tell(|inbox| {
-                if !post.begun || inbox.news.len() > NEWS_MAX {
+        let deltas = history.take_news();
+        for view in &mut self.views {
+            let mut queued = 0;
+            view.mailbox.update_inbox(|inbox| {
+                if !view.is_initialized || inbox.deltas.len() > QUEUED_DELTAS_MAX {
                     inbox.records = Some(Box::new(history.records().copy()));
-                    inbox.news.clear();
+                    inbox.deltas.clear();
                 } else {
-                    inbox.news.extend(news.iter().cloned());
+                    inbox.deltas.extend(deltas.iter().cloned());
                 }
-                waiting = inbox.news.len();
+                queued = inbox.deltas.len();
             });
-            post.begun = true;
-            post.called |= post.wire.listens() || waiting > NEWS_LATE;
+            view.is_initialized = true;
+            view.needs_wakeup |= view.mailbox.wakes_on_publish() || queued > WAKE_AFTER_DELTAS;
         }
     }
 
-    /// Tells what the member is, where that has changed.
-    pub fn stand(&mut self, standing: Standing) {
-        for post in self.all.iter_mut().filter(|post| post.standing != standing) {
-            post.standing = standing;
-            post.called = true;
-            post.wire.tell(|inbox| inbox.standing = standing);
+    /// Sends `status` to the views that have a different one.
+    pub fn set_status(&mut self, status: Standing) {
+        for view in self.views.iter_mut().filter(|view| view.status != status) {
+            view.status = status;
+            view.needs_wakeup = true;
+            view.mailbox.update_inbox(|inbox| inbox.status = status);
         }
     }
 
-    /// Says whether everything that anybody was told is published.
-    pub fn set_sure(&self, sure: bool) {
-        for post in self.all.iter().filter(|post| post.wire.sure() != sure) {
-            post.wire.set_sure(sure);
+    /// Sets whether the views may serve linearizable reads without a read index.
+    pub fn set_local_reads_linearizable(&self, is_linearizable: bool) {
+        for view in
+            self.views.iter().filter(|view| view.mailbox.local_reads_linearizable() != is_linearizable)
+        {
+            view.mailbox.set_local_reads_linearizable(is_linearizable);
         }
     }
 
-    /// What was asked since the last call, each under the name by which its answer comes.
-    pub fn take_asks(&mut self) -> Vec<(CallId, Option<Cold>)> {
-        let mut asks = Vec::new();
-        for (post, place) in self.all.iter().enumerate() {
-            for ask in place.wire.take_asks() {
-                let name = CallId(CallId::OUTPOSTS.0 + self.asked % CallId::OUTPOSTS_MAX);
-                self.asked += 1;
-                let (call, cold) = match ask {
-                    Ask::Read(call) => (call, None),
-                    Ask::Fetch(cold, call) => (call, Some(cold)),
+    /// Takes the new requests of all views. Each is returned with its cache miss, or with `None` if it needs
+    /// a read index.
+    pub fn take_requests(&mut self) -> Vec<(Caller, Option<Cold>)> {
+        let mut requests = Vec::new();
+        for (view, handle) in self.views.iter().enumerate() {
+            for request in handle.mailbox.take_requests() {
+                let (call, miss) = match request {
+                    ViewRequest::ReadIndex(call) => (call, None),
+                    ViewRequest::Load(miss, call) => (call, Some(miss)),
                 };
-                self.waiting.insert(name, Waiting { post, call, cold: cold.clone() });
-                asks.push((name, cold));
+                self.pending.insert(self.next_request_id, PendingRequest { view, call, miss: miss.clone() });
+                requests.push((Caller::View(self.next_request_id), miss));
+                self.next_request_id += 1;
             }
         }
-        asks
+        requests
     }
 
-    /// A question is answered. What was cold is lent from `history`.
-    pub fn answer(&mut self, name: CallId, outcome: Result<(), ApiError>, history: &History) {
-        let Some(Waiting { post, call, cold }) = self.waiting.remove(&name) else { return };
-        let lent = |()| cold.map_or_else(Lent::default, |cold| history.records().lend(&cold));
-        let post = &mut self.all[post];
-        post.called = true;
-        post.wire.tell(|inbox| inbox.told.push(Told { call, outcome: outcome.map(lent) }));
+    /// Replies to a request. If the view missed history data, the reply shares that data from `history`.
+    pub fn reply(&mut self, request_id: u64, outcome: Result<(), ApiError>, history: &History) {
+        let Some(PendingRequest { view, call, miss }) = self.pending.remove(&request_id) else { return };
+        let loaded = |()| miss.map_or_else(Lent::default, |miss| history.records().lend(&miss));
+        let view = &mut self.views[view];
+        view.needs_wakeup = true;
+        view.mailbox
+            .update_inbox(|inbox| inbox.replies.push(ViewReply { call, outcome: outcome.map(loaded) }));
     }
 
-    /// Below this nothing is read.
-    pub fn floor(&self) -> Option<Revision> {
-        self.all.iter().filter_map(|post| post.wire.floor.get()).min()
+    /// Returns the oldest revision that any view may be reading. Reclaim must not pass it.
+    pub fn watermark(&self) -> Option<Revision> {
+        self.views.iter().filter_map(|view| view.mailbox.watermark.get()).min()
     }
 
-    /// The next one whose bell is to be rung.
-    pub fn poll_called(&mut self) -> Option<usize> {
-        let post = self.all.iter().position(|post| post.called)?;
-        self.all[post].called = false;
-        Some(post)
+    /// Returns the index of the next view whose thread must be woken.
+    pub fn poll_wakeup(&mut self) -> Option<usize> {
+        let view = self.views.iter().position(|view| view.needs_wakeup)?;
+        self.views[view].needs_wakeup = false;
+        Some(view)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::empty_store;
+
+    #[test]
+    fn reply_goes_to_the_requesting_view_even_if_call_ids_collide() {
+        let (store, mut publisher) = (empty_store(), ViewPublisher::default());
+        let _views = [publisher.add(store.pages().reader()), publisher.add(store.pages().reader())];
+        for view in &publisher.views {
+            view.mailbox.send_requests(&mut vec![ViewRequest::ReadIndex(CallId(7))]);
+        }
+        let [_, (Caller::View(second), None)] = publisher.take_requests()[..] else {
+            panic!("expected one read index request from each view")
+        };
+        publisher.reply(second, Ok(()), store.history());
+        assert_eq!([publisher.poll_wakeup(), publisher.poll_wakeup()], [Some(1), None]);
+        assert!(publisher.views[0].mailbox.take_inbox().is_none());
+        assert_eq!(publisher.views[1].mailbox.take_inbox().unwrap().replies[0].call, CallId(7));
     }
 }

@@ -1,10 +1,10 @@
-//! The side of the other core.
+//! The frontend thread's side of a read view. The [parent module](super) explains the protocol.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::mailbox::{Ask, Inbox, Told, Wire};
+use super::mailbox::{Inbox, Mailbox, ViewReply, ViewRequest};
 use super::{Backend, Standing};
 use crate::auth::Auth;
 use crate::mvcc::Cold;
@@ -16,120 +16,135 @@ use crate::pager::{Guard, Reader};
 use crate::replica::{CallId, Event, Fatal, ReadStart, Replica};
 use crate::types::Revision;
 
-/// The member as another core has it.
+/// A frontend thread's read-only access to the published state of the member.
 ///
-/// The driver's part, after any input and whenever the bell rings: [`Outpost::visit`] with the front's calls, then
-/// [`Outpost::settle`] with what the front still reads, then the state core's bell if [`Outpost::has_asked`].
+/// After any input, and whenever it is woken, the thread calls [`ReadView::pin`] and serves its calls from
+/// the guard. It then calls [`ReadView::set_watermark`] with the oldest revision that it still needs, and
+/// wakes the replica thread if [`ReadView::flush_requests`] returns true.
 #[derive(Debug)]
 pub struct Outpost {
     reader: Reader,
     records: Records,
-    wire: Arc<Wire>,
-    standing: Standing,
-    asks: Vec<Ask>,
-    told: VecDeque<Told>,
-    /// The floor as the wire has it.
-    floor: Option<Revision>,
+    mailbox: Arc<Mailbox>,
+    status: Standing,
+    requests: Vec<ViewRequest>,
+    replies: VecDeque<ViewReply>,
+    /// The watermark that was last stored in the mailbox.
+    watermark: Option<Revision>,
 }
 
 impl Outpost {
-    pub(super) fn new(reader: Reader, wire: Arc<Wire>) -> Outpost {
+    pub(super) fn new(reader: Reader, mailbox: Arc<Mailbox>) -> Outpost {
         Outpost {
             reader,
             records: Records::default(),
-            wire,
-            standing: Standing::default(),
-            asks: Vec::new(),
-            told: VecDeque::new(),
-            floor: None,
+            mailbox,
+            status: Standing::default(),
+            requests: Vec::new(),
+            replies: VecDeque::new(),
+            watermark: None,
         }
     }
 
-    /// What is published now, for as long as the visit lasts: one synchronous slice, never across an await.
+    /// Pins the newest published version. The guard must be held for one synchronous slice of work, never
+    /// across an await.
     ///
-    /// Events that were taken before are to be handled in it; those that come with it wait for the next one, for they may
-    /// speak of a newer version.
+    /// The guard returns only the replies that had arrived before this call. Replies that arrive with it may
+    /// refer to a newer version, and wait for the next guard.
     pub fn visit(&mut self) -> Visit<'_> {
-        let due = self.told.len();
+        let ready_replies = self.replies.len();
         let compacted = Published::of(&self.reader.newest()).state.compacted;
-        if self.floor.is_none_or(|floor| compacted < floor) {
-            self.floor = Some(compacted);
-            self.wire.floor.set(self.floor);
+        if self.watermark.is_none_or(|watermark| compacted < watermark) {
+            self.watermark = Some(compacted);
+            self.mailbox.watermark.set(self.watermark);
         }
-        let Outpost { reader, records, wire, standing, asks, told, .. } = self;
+        let Outpost { reader, records, mailbox, status, requests, replies, .. } = self;
         let guard = reader.pin();
-        if let Some(inbox) = wire.take() {
-            hear(inbox, records, standing, told);
+        if let Some(inbox) = mailbox.take_inbox() {
+            apply_updates(inbox, records, status, replies);
         }
         let published = Published::of(&guard.version());
-        let known = records.last_seq();
-        assert!(known.0 + 1 >= published.next_seq.0, "{published:?} is ahead of its records, up to {known}");
-        Visit { guard, records, wire, standing: *standing, asks, told, due, published }
+        let last_seq = records.last_seq();
+        assert!(
+            last_seq.0 + 1 >= published.next_seq.0,
+            "version {published:?} is ahead of the view's records, which end at {last_seq}"
+        );
+        Visit { guard, records, mailbox, status: *status, requests, replies, ready_replies, published }
     }
 
-    /// The front reads nothing older than this any more; nothing at all, if there is none.
+    /// Sets the oldest revision that this thread still reads, which reclaim must keep. `None` means that it
+    /// reads nothing.
     pub fn settle(&mut self, oldest: Option<Revision>) {
-        if self.floor != oldest {
-            self.floor = oldest;
-            self.wire.floor.set(oldest);
+        if self.watermark != oldest {
+            self.watermark = oldest;
+            self.mailbox.watermark.set(oldest);
         }
     }
 
-    /// Whether each publication is to ring the bell: there are watchers. True if that is new: one may have been missed, so
-    /// another visit is due.
-    pub fn listen(&self, listens: bool) -> bool {
-        let is_new = listens && !self.wire.listens();
-        self.wire.set_listens(listens);
+    /// Sets whether every publication should wake this thread, as it must while the thread has watchers.
+    ///
+    /// Returns true if that has just been enabled. A publication may then have been missed, so the caller
+    /// must pin the view again.
+    pub fn listen(&self, enabled: bool) -> bool {
+        let is_new = enabled && !self.mailbox.wakes_on_publish();
+        self.mailbox.set_wake_on_publish(enabled);
         is_new
     }
 
-    /// Hands over what was asked; true if there was something, and the state core must be woken.
+    /// Sends the queued requests to the replica thread. Returns true if there were any, in which case the
+    /// caller must wake that thread.
     pub fn has_asked(&mut self) -> bool {
-        let has = !self.asks.is_empty();
-        if has {
-            self.wire.ask(&mut self.asks);
+        let has_requests = !self.requests.is_empty();
+        if has_requests {
+            self.mailbox.send_requests(&mut self.requests);
         }
-        has
+        has_requests
     }
 
-    /// Whether events wait for another visit.
+    /// Returns whether replies are waiting for the next guard.
     pub fn has_events(&self) -> bool {
-        !self.told.is_empty()
+        !self.replies.is_empty()
     }
 }
 
-fn hear(inbox: Inbox, records: &mut Records, standing: &mut Standing, told: &mut VecDeque<Told>) {
-    if let Some(all) = inbox.records {
-        *records = *all;
+fn apply_updates(
+    inbox: Inbox,
+    records: &mut Records,
+    status: &mut Standing,
+    replies: &mut VecDeque<ViewReply>,
+) {
+    if let Some(copy) = inbox.records {
+        *records = *copy;
     }
-    inbox.news.into_iter().for_each(|news| records.hear(news));
-    *standing = inbox.standing;
-    told.extend(inbox.told);
+    inbox.deltas.into_iter().for_each(|delta| records.hear(delta));
+    *status = inbox.status;
+    replies.extend(inbox.replies);
 }
 
-/// A version that is read.
+/// A pinned version of the store. Its index pages stay valid until the guard is dropped.
 #[derive(Debug)]
 pub struct Visit<'a> {
     guard: Guard<'a>,
     records: &'a mut Records,
-    wire: &'a Wire,
-    standing: Standing,
-    asks: &'a mut Vec<Ask>,
-    told: &'a mut VecDeque<Told>,
-    /// Of those told, how many may be handled now.
-    due: usize,
+    mailbox: &'a Mailbox,
+    status: Standing,
+    requests: &'a mut Vec<ViewRequest>,
+    replies: &'a mut VecDeque<ViewReply>,
+    /// The number of replies at the front of the queue that this guard may return.
+    ready_replies: usize,
     published: Published,
 }
 
 impl Visit<'_> {
-    /// The next thing to tell the front.
+    /// Returns the next event for one of this thread's calls.
     pub fn poll_event(&mut self) -> Option<Event> {
         loop {
-            self.due = self.due.checked_sub(1)?;
-            let Told { call, outcome } = self.told.pop_front().expect("as many as are due");
+            self.ready_replies = self.ready_replies.checked_sub(1)?;
+            let ViewReply { call, outcome } =
+                self.replies.pop_front().expect("ready replies are in the queue");
             match outcome {
-                Ok(lent) => {
-                    self.records.keep_lent(lent);
+                Ok(loaded) => {
+                    self.records.keep_lent(loaded);
                     if call != CallId::NOBODY {
                         return Some(Event::Go { call });
                     }
@@ -153,28 +168,28 @@ impl<'a> Backend for Visit<'a> {
     }
 
     fn standing(&self) -> Standing {
-        self.standing
+        self.status
     }
 
     fn auth_here(&self) -> Option<&Auth> {
         None
     }
 
-    fn fetch(&mut self, cold: &Cold, call: CallId) -> Result<(), Fatal> {
-        self.asks.push(Ask::Fetch(cold.clone(), call));
+    fn fetch(&mut self, miss: &Cold, call: CallId) -> Result<(), Fatal> {
+        self.requests.push(ViewRequest::Load(miss.clone(), call));
         Ok(())
     }
 
     fn read_index(&mut self, _: Instant, call: CallId) -> ReadStart {
-        // Looked at after the version was pinned.
-        if self.wire.sure() {
+        // The flag must be read after the version was pinned.
+        if self.mailbox.local_reads_linearizable() {
             return ReadStart::Ready;
         }
-        self.asks.push(Ask::Read(call));
+        self.requests.push(ViewRequest::ReadIndex(call));
         ReadStart::Waiting
     }
 
     fn replica(&mut self) -> &mut Replica {
-        unreachable!("calls that need the state core are passed on to it")
+        unreachable!("calls that need the replica must be forwarded to the replica thread")
     }
 }

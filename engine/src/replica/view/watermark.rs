@@ -1,19 +1,20 @@
-//! What reclaim leaves alone for readers on other cores; `tests/loom_publish.rs` runs it under loom.
+//! The watermark with which a read view holds back reclaim. `tests/loom_publish.rs` checks the protocol with
+//! loom.
 
 use crate::pager::sync::{AtomicU64, Ordering, fence};
 use crate::types::Revision;
 
-/// The oldest revision that an outpost may read.
+/// The oldest revision that a read view may read, shared with the replica thread.
 ///
-/// The outpost writes it down before it pins the version that it reads, where [`Publication::pin`] has a fence between; the
-/// state core publishes a compaction before it looks here, with a fence between as well. One of both comes first: so either
-/// the state core sees the floor, or the outpost sees the compaction.
+/// The view stores the watermark before it pins a version, and [`Publication::pin`] has a fence between the
+/// two steps. The replica thread publishes a compaction before it reads the watermark, also with a fence in
+/// between. Either the replica thread sees the watermark, or the view sees the compaction.
 ///
 /// [`Publication::pin`]: crate::pager::epoch::Publication::pin
 #[derive(Debug)]
 pub struct Floor(AtomicU64);
 
-/// Nothing is read.
+/// The stored value while the view reads nothing.
 const NONE: u64 = u64::MAX;
 
 impl Default for Floor {
@@ -23,16 +24,17 @@ impl Default for Floor {
 }
 
 impl Floor {
-    /// Outpost: nothing older than this will be read until the next call; nothing at all, if there is none.
+    /// Declares that the view reads no revision older than `oldest` until the next call. `None` means that it
+    /// reads nothing.
     pub fn set(&self, oldest: Option<Revision>) {
-        // A store that was never compacted has the revision -1.
+        // The compaction revision of a store that was never compacted is -1.
         self.0.store(oldest.map_or(NONE, |oldest| oldest.0.max(0) as u64), Ordering::Release);
     }
 
-    /// State core: what may be read.
+    /// Returns the oldest revision that the view may be reading. The replica thread calls this.
     pub fn get(&self) -> Option<Revision> {
         fence(Ordering::SeqCst);
-        let floor = self.0.load(Ordering::Acquire);
-        (floor != NONE).then_some(Revision(floor as i64))
+        let stored = self.0.load(Ordering::Acquire);
+        (stored != NONE).then_some(Revision(stored as i64))
     }
 }

@@ -1,0 +1,315 @@
+//! Public methods of [`Replica`] that read its state or delegate to one component.
+
+use std::time::Instant;
+
+use raft::{MemberId, Raft};
+
+use super::cluster::leader_transfer;
+use super::lease::Authority;
+use super::view::Standing;
+use super::{CallId, Event, Haste, Replica, Shown, tokens};
+use crate::auth::Auth;
+use crate::error::ApiError;
+use crate::lease::lessor::{Later, Lessor, Renewal};
+use crate::membership::Roster;
+use crate::mvcc::hash::KvHash;
+use crate::mvcc::history::buffer_pool::Spare;
+use crate::mvcc::store::Store;
+use crate::mvcc::view::View;
+use crate::pager;
+use crate::request::LeaseGrant;
+use crate::types::{LeaseId, Revision};
+use crate::wal::EntryId;
+
+/// State and statistics.
+impl Replica {
+    /// Returns a view of the published version of the store.
+    pub fn view(&self) -> View<'_, pager::Writer> {
+        self.store.view()
+    }
+
+    /// Returns the store, for example to read its counters.
+    pub fn store(&self) -> &Store<pager::Writer> {
+        &self.store
+    }
+
+    /// Returns this member's Raft state machine.
+    pub fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    /// Returns the last entry whose effect is visible to readers.
+    pub fn published(&self) -> EntryId {
+        self.applies.published()
+    }
+
+    /// Returns the ID of this member.
+    pub fn member(&self) -> u64 {
+        self.config.member
+    }
+
+    /// Returns the cluster ID.
+    pub fn cluster(&self) -> u64 {
+        self.config.cluster
+    }
+
+    /// Returns the member's IDs, term, leader and role, and whether authentication is enabled.
+    pub fn standing(&self) -> Standing {
+        Standing {
+            cluster: self.config.cluster,
+            member: self.config.member,
+            term: self.raft.term().0,
+            leader: self.raft.leader().map(|leader| leader.0),
+            is_learner: self.is_learner(),
+            asks_who: self.auth().enabled,
+        }
+    }
+
+    /// Returns the number of admitted writes that have no response yet.
+    pub fn pending(&self) -> usize {
+        self.proposals.pending_count()
+    }
+
+    /// Returns how many admitted writes have timed out or been rejected before they were applied.
+    pub fn failed(&self) -> u64 {
+        self.proposals.failed_count()
+    }
+
+    /// Returns how many linearizable reads waited more than 500 ms for their read index, and how many timed
+    /// out waiting for it.
+    pub fn reads_late(&self) -> (u64, u64) {
+        self.reads.slow_and_failed()
+    }
+
+    /// Returns how many heartbeats this member has sent late as leader, counting one per peer as etcd does.
+    pub fn heartbeats_late(&self) -> u64 {
+        self.cluster.leader.late_heartbeat_count()
+    }
+
+    /// Returns etcd's `dbSize`: the bytes of live index pages and of history that has not been reclaimed. The
+    /// WAL and preallocated files are not included.
+    pub fn db_size(&self) -> u64 {
+        let pages = u64::from(self.store.pages().usage().live) * pager::page::PAGE_SIZE as u64;
+        pages + self.store.history().size()
+    }
+
+    /// Returns etcd's `dbSizeInUse`: [`Replica::db_size`] minus the bytes of records known to be obsolete.
+    pub fn db_size_in_use(&self) -> u64 {
+        self.db_size() - self.store.history().dead_bytes()
+    }
+
+    /// Returns the published users and roles, and whether authentication is enabled.
+    pub fn auth(&self) -> &Auth {
+        self.store.published_auth()
+    }
+
+    /// Looks up the user that a simple auth token belongs to.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::InvalidAuthToken`] if the token is unknown, expired or invalidated.
+    pub fn show_token(&mut self, now: Instant, text: &str) -> Result<Shown, ApiError> {
+        tokens::lookup(&mut self.tokens, now, text, self.applies.published().index)
+    }
+
+    /// Returns the next read view whose thread must be woken. Views are numbered from zero in the order in
+    /// which they were added.
+    pub fn poll_called(&mut self) -> Option<usize> {
+        self.views.poll_wakeup()
+    }
+
+    /// Returns whether a snapshot from the leader is ready to be installed. The driver must then let the
+    /// operations in flight complete, drop this replica, and open the data directory again.
+    pub fn wants_reopening(&self) -> bool {
+        self.snapshot_receiver.is_committed()
+    }
+}
+
+/// Membership and leadership.
+impl Replica {
+    /// Returns the members of the cluster as of the last applied entry.
+    pub fn roster(&self) -> &Roster {
+        self.store.roster()
+    }
+
+    /// Returns the index of the newest configuration change that is in effect.
+    pub fn conf_index(&self) -> u64 {
+        self.cluster.active_conf.index()
+    }
+
+    /// Returns how many membership changes have been applied since the process started.
+    ///
+    /// The count includes changes that are replayed from the WAL, although Raft uses the newest configuration
+    /// from the start.
+    pub fn roster_changes(&self) -> u64 {
+        self.cluster.active_conf.applied_count()
+    }
+
+    /// Returns whether this member has been removed from the cluster.
+    ///
+    /// A removed member rejects client requests. It still responds to peers, which may need it in order to
+    /// make progress. As in etcd, the driver allows one second for that and then exits.
+    pub fn is_removed(&self) -> bool {
+        self.cluster.local_member.is_removed()
+    }
+
+    /// Reports that a peer has rejected this member's connection because this member was removed.
+    pub fn on_told_removed(&mut self) {
+        self.cluster.local_member.mark_removed();
+    }
+
+    /// Returns whether this member is a learner as of the last applied entry.
+    pub fn is_learner(&self) -> bool {
+        self.store.roster().get(self.config.member).is_some_and(|local| local.is_learner)
+    }
+
+    /// Returns whether the cluster's membership records this member's current name and client URLs.
+    pub fn is_self_published(&self) -> bool {
+        self.cluster.local_member.is_published(self.store.roster())
+    }
+
+    /// Transfers leadership to the member `to`. Writes wait during the transfer, for at most one election
+    /// timeout.
+    ///
+    /// `call` receives [`Event::Resume`] when `to` has become the leader, or [`Event::Failed`] if it has not.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::NotLeader`], [`ApiError::BadLeaderTransferee`] if `to` is not a voter, or
+    /// [`ApiError::TooManyRequests`]. No transfer is started in these cases.
+    pub fn move_leader(&mut self, now: Instant, call: CallId, to: u64) -> Result<(), ApiError> {
+        let deadline = now + self.config.request_timeout;
+        self.cluster.leader_transfers.begin(call.into(), MemberId(to), deadline, &mut self.raft)
+    }
+
+    /// Starts the leader transfer that precedes a graceful shutdown, and returns the ID of the transferee.
+    /// Returns `None` if this member is not the leader or no other voter is active.
+    ///
+    /// As in etcd, the transferee is the voter that has been active for longest. The driver lets the transfer
+    /// finish before it calls [`Replica::stop`].
+    pub fn hand_over(&mut self, now: Instant) -> Option<u64> {
+        let to = leader_transfer::choose_transferee(now, &self.raft, &self.cluster.liveness, &[])?;
+        self.raft.transfer(to).ok().map(|()| to.0)
+    }
+}
+
+/// Leases.
+impl Replica {
+    /// Builds the grant to propose for a client's request. If `id` is zero, an unused ID is chosen. A `ttl`
+    /// below the minimum of one and a half election timeouts is raised to it. TTLs are in seconds.
+    pub fn lease_grant(&mut self, id: LeaseId, ttl: i64) -> LeaseGrant {
+        self.leases.prepare_grant(id, ttl)
+    }
+
+    /// Tries to renew a lease to its full TTL. If the result is that the renewal has to wait, the driver
+    /// calls [`Replica::lease_wait`].
+    pub fn lease_renew(&mut self, now: Instant, id: LeaseId) -> Renewal {
+        self.leases.renew(now, id, self.lease_authority(now))
+    }
+
+    /// Returns why this member cannot report the remaining TTL of leases, or `None` if it can.
+    pub fn lease_times_later(&self) -> Option<Later> {
+        let blocker = if self.raft.is_leader() { Later::Primary } else { Later::Leader };
+        (!self.lessor().is_primary()).then_some(blocker)
+    }
+
+    /// Requests the remaining TTL of a lease from the leader, without renewing the lease. `call` receives the
+    /// same events as for [`Replica::lease_wait`].
+    pub fn lease_ask(&mut self, now: Instant, id: LeaseId, call: CallId) {
+        self.lease_forwarder.forward(now, call.into(), id, false);
+    }
+
+    /// Makes a renewal wait for `blocker`, which [`Replica::lease_renew`] returned.
+    ///
+    /// `call` receives [`Event::Resume`] when it should try again, [`Event::Lease`] with the leader's result,
+    /// or [`Event::Failed`].
+    pub fn lease_wait(&mut self, now: Instant, id: LeaseId, blocker: Later, call: CallId) {
+        let check = self.lease_forwarder.wait(now, id, blocker, call.into(), &mut self.leases);
+        self.confirm_leadership(now, check);
+    }
+
+    /// Returns the lessor, which holds the leases and their expiry times.
+    pub fn lessor(&self) -> &Lessor {
+        self.leases.lessor()
+    }
+
+    /// Returns the lessor for draining its statistics.
+    pub fn lessor_mut(&mut self) -> &mut Lessor {
+        self.leases.lessor_mut()
+    }
+
+    pub(super) fn lease_authority(&self, now: Instant) -> Authority {
+        Authority::assess(now, self.next_tick, self.config.heartbeat, &self.raft, &self.cluster.liveness)
+    }
+}
+
+/// Maintenance.
+impl Replica {
+    /// Sets the oldest revision that an unfinished response or a watcher still needs. Reclaim keeps every
+    /// record that is visible from that revision on. The driver calls this before each iteration.
+    pub fn pin(&mut self, oldest: Option<Revision>) {
+        self.maintenance.reclaim.set_pin(oldest);
+    }
+
+    /// Returns whether compacted data is waiting to be reclaimed. If not, the driver can skip computing the
+    /// argument of [`Replica::set_oldest_pin`].
+    pub fn wants_pin(&self) -> bool {
+        !self.store.reclaimed().is_done(self.store.published().1.compacted)
+    }
+
+    /// Returns the reclaim watermark. Revisions from here on are complete, and no read may begin below it.
+    pub fn floor(&self) -> Revision {
+        self.store.reclaimed().floor()
+    }
+
+    /// Returns whether all pages, records and files that the compactions up to `revision` made obsolete have
+    /// been freed.
+    pub fn is_reclaimed(&self, revision: Revision) -> bool {
+        self.store.reclaimed().is_done(revision) && !self.store.history().is_releasing()
+    }
+
+    /// Returns the hash of the compaction at `revision`, if it has been computed and is still retained.
+    pub fn compaction_hash(&self, revision: i64) -> Option<KvHash> {
+        self.maintenance.hasher.hash_at(Revision(revision))
+    }
+
+    /// Returns whether the hash of the compaction at `revision` is still being computed. If so, `call`
+    /// receives [`Event::Resume`] when it is ready.
+    pub fn wait_for_hash(&mut self, revision: i64, call: CallId) -> bool {
+        self.maintenance.hasher.wait_for(Revision(revision), call.into())
+    }
+
+    /// Returns the revision up to which all compactions have been hashed. Records that later compactions made
+    /// obsolete must be kept until those are hashed too.
+    pub fn hashed_up_to(&self) -> Revision {
+        self.maintenance.hasher.hashed_revision(&self.store)
+    }
+
+    /// Compares this member's hash of its current revision with the hashes of its peers.
+    ///
+    /// `call` receives [`Event::Failed`] with [`ApiError::Corrupt`] if they differ. Otherwise it receives
+    /// [`Event::Resume`], even if no peer could provide a comparable hash.
+    pub fn compare_at_start(&mut self, call: CallId) {
+        if self.roster().members().all(|member| member.id == self.config.member) {
+            return self.events.push_back(Event::Go { call: call.into() });
+        }
+        let revision = self.store.published().1.revision;
+        self.maintenance.corruption_checker.begin_initial_check(call.into(), revision);
+    }
+
+    /// Returns how urgently the running checkpoint should be written.
+    pub fn haste(&self) -> Haste {
+        self.maintenance.checkpointer.urgency(self.stopping, self.write_totals())
+    }
+
+    /// Returns whether the WAL, the history or a checkpoint is waiting for disk space, or was within the last
+    /// second.
+    pub fn lacks_room(&self) -> bool {
+        self.maintenance.disk_space.full_since().is_some()
+    }
+
+    /// Returns the pool of history buffers, which a driver with background threads may fill in advance.
+    pub fn spare_mut(&mut self) -> &mut Spare {
+        self.store.history_mut().spare_mut()
+    }
+}

@@ -1,0 +1,178 @@
+//! Loads data that was not in memory, and resumes the calls that wait for it.
+//!
+//! The store never blocks on the disk. An operation that needs an index page or a part of the history that is
+//! not in memory fails with a cache miss. The caller passes the miss to [`CacheLoader`] and retries when the
+//! load has completed.
+//!
+//! Calls are registered here and resumed with an event. Background tasks instead keep a `blocked` flag, which
+//! the replica clears after every completed load.
+
+use std::collections::BTreeMap;
+
+use super::event::EventQueue;
+use super::{Caller, Event, Fatal, Work, WritableStore};
+use crate::disk::{Outcome, Token};
+use crate::mvcc::Cold;
+use crate::mvcc::history::cold::Wanted;
+use crate::pager;
+
+/// The state of the data behind a cache miss after its load has been requested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoadState {
+    /// The data is already in memory, so the operation can be retried at once.
+    Ready,
+    /// Index pages are being loaded.
+    LoadingPage,
+    /// The given part of the history is being loaded.
+    LoadingHistory(Wanted),
+}
+
+impl LoadState {
+    pub fn is_loading(self) -> bool {
+        self != LoadState::Ready
+    }
+}
+
+/// Starts loads for cache misses and tracks the calls that wait for them.
+#[derive(Debug)]
+pub struct CacheLoader {
+    pages: pager::Loader,
+    /// Calls that wait for an index page. They all retry whenever any page load completes.
+    page_waiters: Vec<Caller>,
+    /// Calls that wait for the history, by the part that they need. If a thousand calls wait for a thousand
+    /// different records, each completed load must not retry all of them.
+    history_waiters: BTreeMap<Wanted, Vec<Caller>>,
+}
+
+impl CacheLoader {
+    pub fn new(pages: pager::Loader) -> CacheLoader {
+        CacheLoader { pages, page_waiters: Vec::new(), history_waiters: BTreeMap::new() }
+    }
+
+    /// Requests the data behind `miss`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal::Damaged`] if `miss` reports corruption or names an index page that does not exist.
+    pub fn request_load(&mut self, store: &mut WritableStore, miss: &Cold) -> Result<LoadState, Fatal> {
+        match miss {
+            Cold::Damaged(description) => Err(Fatal::Damaged(description.clone())),
+            Cold::Page(page) => match self.pages.want(store.pages(), *page) {
+                pager::Wanted::Ready => Ok(LoadState::Ready),
+                pager::Wanted::Coming => Ok(LoadState::LoadingPage),
+                pager::Wanted::Gone => Err(Fatal::Damaged(format!(
+                    "the index is corrupt: it refers to page {}, which does not exist",
+                    page.0
+                ))),
+            },
+            Cold::Record(_) | Cold::Table(_) | Cold::Run(_) | Cold::Chunk(_) => {
+                Ok(LoadState::LoadingHistory(store.history_mut().fetch(miss)))
+            }
+        }
+    }
+
+    /// Requests data like [`CacheLoader::request_load`], but for a read view. The view may have read an older
+    /// version, so a page that has been freed since is not a sign of corruption. The view simply retries.
+    pub fn request_view_load(&mut self, store: &mut WritableStore, miss: &Cold) -> Result<LoadState, Fatal> {
+        if let Cold::Page(page) = miss
+            && self.pages.want(store.pages(), *page) == pager::Wanted::Gone
+        {
+            return Ok(LoadState::Ready);
+        }
+        self.request_load(store, miss)
+    }
+
+    /// Arranges for `call` to be resumed when `load` has completed, which may be at once.
+    pub fn resume_after(&mut self, load: LoadState, call: Caller, events: &mut EventQueue) {
+        match load {
+            LoadState::Ready => events.push_back(Event::Go { call }),
+            LoadState::LoadingPage => self.page_waiters.push(call),
+            LoadState::LoadingHistory(part) => self.history_waiters.entry(part).or_default().push(call),
+        }
+    }
+
+    /// Resumes every call that waits for an index page.
+    pub fn resume_page_waiters(&mut self, events: &mut EventQueue) {
+        events.extend(self.page_waiters.drain(..).map(|call| Event::Go { call }));
+    }
+
+    /// Resumes the calls that wait for `part` of the history.
+    pub fn resume_history_waiters(&mut self, part: Wanted, events: &mut EventQueue) {
+        let calls = self.history_waiters.remove(&part).unwrap_or_default();
+        events.extend(calls.into_iter().map(|call| Event::Go { call }));
+    }
+
+    /// Returns whether a requested load of pages or history has not been handed to the driver yet.
+    pub fn has_work(&self, store: &WritableStore) -> bool {
+        store.history().has_reads() || self.pages.has_loads(store.pages())
+    }
+
+    /// Returns the next load of index pages that a cache miss has requested.
+    pub fn poll_load(&mut self, store: &mut WritableStore) -> Option<Work> {
+        self.pages.poll(store.pages_mut()).map(load_work)
+    }
+
+    /// Returns the next load of index pages that no operation is waiting for yet.
+    pub fn poll_preload(&mut self, store: &mut WritableStore) -> Option<Work> {
+        self.pages.poll_preload(store.pages_mut()).map(load_work)
+    }
+
+    /// Handles the completion of a read of index pages.
+    pub fn on_pages_read(
+        &mut self,
+        store: &mut WritableStore,
+        token: Token,
+        outcome: Outcome,
+    ) -> Result<(), Fatal> {
+        self.pages.on_completed(store.pages_mut(), token, outcome).map_err(Fatal::Index)?;
+        Ok(())
+    }
+
+    /// Handles the completion of a job that faulted in mapped index pages.
+    pub fn on_pages_populated(
+        &mut self,
+        store: &mut WritableStore,
+        done: pager::Populated,
+    ) -> Result<(), Fatal> {
+        self.pages.on_populated(store.pages_mut(), done).map_err(Fatal::Index)?;
+        Ok(())
+    }
+}
+
+fn load_work(load: pager::Load) -> Work {
+    match load {
+        pager::Load::Read(token, op) => Work::Disk(token, op),
+        pager::Load::Populate(populate) => Work::Populate(populate),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{client, take_outcomes};
+    use crate::types::Seq;
+
+    #[test]
+    fn completed_load_resumes_only_the_calls_that_wait_for_it() {
+        let (mut loader, mut events) = (CacheLoader::new(pager::Loader::new()), EventQueue::new());
+        for call in 0..4 {
+            let load = LoadState::LoadingHistory(Wanted::Record(Seq(call % 2)));
+            loader.resume_after(load, client(call), &mut events);
+        }
+        loader.resume_after(LoadState::LoadingHistory(Wanted::Table(Seq(0))), client(4), &mut events);
+        loader.resume_after(LoadState::LoadingPage, client(5), &mut events);
+        let mut check = |loaded: Option<Wanted>, resumed: &[u64]| {
+            match loaded {
+                Some(part) => loader.resume_history_waiters(part, &mut events),
+                None => loader.resume_page_waiters(&mut events),
+            }
+            let expected: Vec<_> = resumed.iter().map(|call| (client(*call), Ok(()))).collect();
+            assert_eq!(take_outcomes(&mut events), expected, "after loading {loaded:?}");
+        };
+        check(Some(Wanted::Record(Seq(0))), &[0, 2]);
+        check(Some(Wanted::Record(Seq(0))), &[]);
+        check(None, &[5]);
+        check(Some(Wanted::Table(Seq(0))), &[4]);
+        check(Some(Wanted::Record(Seq(1))), &[1, 3]);
+    }
+}

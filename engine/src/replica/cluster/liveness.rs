@@ -1,0 +1,134 @@
+//! Tracks which peers are active, from the messages and connections that this member receives.
+//!
+//! A peer is down once it has been silent for an election timeout. Membership changes, leader transfers,
+//! lease renewals, the corruption check and the NOSPACE alarm all use this information.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use raft::MemberId;
+
+use crate::membership::guards::Link;
+use crate::replica::Config;
+
+/// How long a peer must have been active before membership changes rely on it (etcd's `HealthInterval`).
+const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The recent activity of each peer.
+#[derive(Debug)]
+pub struct PeerLiveness {
+    local_id: u64,
+    election_timeout: Duration,
+    activity: BTreeMap<u64, Activity>,
+    /// The peers that have an open connection to this member, and when they opened it.
+    connected_since: BTreeMap<u64, Instant>,
+}
+
+/// A period in which no gap between a peer's messages exceeded the election timeout.
+#[derive(Clone, Copy, Debug)]
+struct Activity {
+    since: Instant,
+    last: Instant,
+}
+
+impl PeerLiveness {
+    pub fn new(config: &Config) -> PeerLiveness {
+        PeerLiveness {
+            local_id: config.member,
+            election_timeout: config.election_timeout(),
+            activity: BTreeMap::new(),
+            connected_since: BTreeMap::new(),
+        }
+    }
+
+    pub fn on_message(&mut self, now: Instant, from: u64) {
+        let activity = self.activity.entry(from).or_insert(Activity { since: now, last: now });
+        if now > activity.last + self.election_timeout {
+            activity.since = now;
+        }
+        activity.last = now;
+    }
+
+    pub fn on_connected(&mut self, now: Instant, peer: u64) {
+        self.connected_since.insert(peer, now);
+    }
+
+    pub fn on_disconnected(&mut self, peer: u64) {
+        self.connected_since.remove(&peer);
+    }
+
+    /// Returns whether `peer` is down, recently active, or active for at least the health interval.
+    ///
+    /// Followers do not send messages to each other, so a new leader has no message history for most peers.
+    /// As in etcd, the age of a peer's connection therefore also counts.
+    pub fn health(&self, now: Instant, peer: u64) -> Link {
+        let Some(activity) = self.activity.get(&peer) else { return Link::Down };
+        let since =
+            self.connected_since.get(&peer).map_or(activity.since, |since| activity.since.min(*since));
+        if now > activity.last + self.election_timeout {
+            Link::Down
+        } else if now >= since + HEALTH_INTERVAL {
+            Link::Steady
+        } else {
+            Link::Young
+        }
+    }
+
+    pub fn is_down(&self, now: Instant, peer: u64) -> bool {
+        self.health(now, peer) == Link::Down
+    }
+
+    /// Returns the peer among `candidates` that has been continuously active for longest. It is never the
+    /// local member.
+    pub fn longest_active(&self, now: Instant, candidates: impl Iterator<Item = u64>) -> Option<u64> {
+        let active = candidates.filter(|peer| *peer != self.local_id && !self.is_down(now, *peer));
+        active.min_by_key(|peer| self.activity[peer].since)
+    }
+
+    /// Returns whether a majority of `voters`, counting the local member, has been active within half an
+    /// election timeout. If so, no other leader can have been elected yet, unless those messages were
+    /// delayed.
+    pub fn has_recent_quorum(&self, now: Instant, voters: &[MemberId]) -> bool {
+        let since = now.checked_sub(self.election_timeout / 2);
+        let is_recent = |voter: &&MemberId| {
+            voter.0 == self.local_id
+                || self.activity.get(&voter.0).is_some_and(|activity| Some(activity.last) >= since)
+        };
+        voters.iter().filter(is_recent).count() > voters.len() / 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, active_peers};
+
+    /// Regression test: for five seconds after every election, membership changes failed with "unhealthy
+    /// cluster".
+    #[test]
+    fn peer_with_an_old_connection_is_healthy_from_its_first_message() {
+        let clock = Clock::new();
+        let at = |seconds: u64| clock.at(seconds * 1000);
+        let mut liveness = active_peers(at(0), &[]);
+        liveness.on_connected(at(0), 2);
+        assert_eq!(liveness.health(at(10), 2), Link::Down, "the peer has not sent any message");
+        for peer in [2, 3] {
+            liveness.on_message(at(10), peer);
+        }
+        let health = |liveness: &PeerLiveness, now| [2, 3].map(|peer| liveness.health(now, peer));
+        assert_eq!(health(&liveness, at(10)), [Link::Steady, Link::Young]);
+        assert_eq!(health(&liveness, at(12)), [Link::Down, Link::Down]);
+        liveness.on_message(at(13), 2);
+        assert_eq!(liveness.health(at(13), 2), Link::Steady);
+        liveness.on_disconnected(2);
+        assert_eq!(liveness.health(at(13), 2), Link::Young);
+    }
+
+    #[test]
+    fn quorum_is_recent_for_half_an_election_timeout() {
+        let (clock, voters) = (Clock::new(), [1, 2, 3].map(MemberId));
+        let liveness = active_peers(clock.at(1000), &[3]);
+        assert!(liveness.has_recent_quorum(clock.at(1500), &voters));
+        assert!(!liveness.has_recent_quorum(clock.at(1501), &voters));
+    }
+}

@@ -1,0 +1,125 @@
+//! The configuration of a replica.
+
+use std::time::Duration;
+
+use raft::MemberId;
+
+use super::maintenance::corruption_check::Schedule;
+use super::maintenance::reclaim::Pace;
+use crate::mvcc::history;
+use crate::mvcc::scan::Budget;
+use crate::types::Member;
+use crate::{pager, wal};
+
+/// The identity, limits and timeouts of a replica. The code that builds it is responsible for validating it.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The cluster ID.
+    pub cluster: u64,
+    /// The ID of this member.
+    pub member: u64,
+    /// The initial members of a new cluster, including this one. Every initial member must be given the same
+    /// list.
+    ///
+    /// The list is empty for a member that joins an existing cluster and waits for the leader to contact it.
+    /// It has no effect once the data directory records a membership.
+    pub founders: Vec<Member>,
+    /// Whether this member may have served from this data directory before. If so, a missing WAL is an error.
+    pub has_served: bool,
+    /// The name of this member, which it publishes to the cluster after it has started.
+    pub name: String,
+    /// The URLs at which clients reach this member, published together with the name.
+    pub client_urls: Vec<String>,
+    /// Whether to reject membership changes that would cause a loss of quorum (etcd's
+    /// `--strict-reconfig-check`).
+    pub strict_reconfig: bool,
+    /// Maximum number of learners in the cluster (etcd's `--max-learners`).
+    pub learners_max: u16,
+    /// How often the leader compares the members' hashes to detect corruption.
+    pub comparisons: Schedule,
+    /// The configuration of Raft.
+    pub raft: raft::Config,
+    /// The duration of one Raft tick.
+    pub heartbeat: Duration,
+    /// How long a write or a read index request may take. etcd uses 5 seconds plus two election timeouts.
+    pub request_timeout: Duration,
+    /// Maximum size of a request, in bytes of its protobuf message (etcd's `--max-request-bytes`).
+    pub request_bytes_max: usize,
+    /// The database size, in bytes, at which writes that add data are rejected. `None` disables the quota.
+    pub quota_bytes: Option<u64>,
+    /// How much work one iteration may spend on applying entries before the driver returns to its sockets and
+    /// the WAL.
+    pub apply_slice: Budget,
+    /// The configuration of the WAL.
+    pub wal: wal::Config,
+    /// The configuration of the history files.
+    pub history: history::Config,
+    /// Maximum bytes of history that may wait to be written. Above this limit, proposing and applying pause.
+    pub history_unwritten_max: usize,
+    /// The memory and file size limits of the index.
+    pub map: pager::Limits,
+    /// A checkpoint is due after this many bytes have been appended to the WAL or put into the store.
+    pub checkpoint_log_bytes: u64,
+    /// A checkpoint is due after this many entries have been applied.
+    pub checkpoint_entries: u64,
+    /// The member counts as idle when it has applied nothing for this long. An idle member writes a
+    /// checkpoint if the last one is out of date, and frees cached history.
+    pub checkpoint_idle: Duration,
+    /// The rate limit for reclaiming compacted data.
+    pub reclaim: Pace,
+    /// The time between two steps of returning unused memory to the operating system.
+    pub sweep_interval: Duration,
+    /// Size in bytes of the reserve file, which is deleted to make space when the disk is full. Zero disables
+    /// it.
+    pub reserve_bytes: u64,
+    /// How long an unused simple auth token remains valid (etcd's `--auth-token-ttl`).
+    pub token_ttl: Duration,
+    /// How often the remaining TTL of a lease is recorded in the Raft log (etcd's `LeaseCheckpoint` feature
+    /// gate). `None` disables lease checkpoints.
+    pub lease_notes: Option<Duration>,
+}
+
+impl Config {
+    /// Returns the server's defaults for a new single-member cluster. `seed` seeds Raft's randomized election
+    /// timeouts.
+    pub fn new(cluster: u64, member: u64, seed: u64) -> Config {
+        Config {
+            cluster,
+            member,
+            founders: vec![Member { id: member, ..Member::default() }],
+            has_served: false,
+            name: String::new(),
+            client_urls: Vec::new(),
+            strict_reconfig: true,
+            learners_max: 1,
+            comparisons: Schedule::default(),
+            raft: raft::Config::new(MemberId(member), seed),
+            heartbeat: Duration::from_millis(100),
+            request_timeout: Duration::from_secs(7),
+            request_bytes_max: 1536 << 10,
+            quota_bytes: Some(2 << 30),
+            apply_slice: Budget::SLICE,
+            wal: wal::Config::default(),
+            history: history::Config::default(),
+            history_unwritten_max: 64 << 20,
+            map: pager::Limits::default(),
+            checkpoint_log_bytes: 64 << 20,
+            checkpoint_entries: 300_000,
+            checkpoint_idle: Duration::from_secs(5),
+            reclaim: Pace::default(),
+            sweep_interval: Duration::from_millis(100),
+            reserve_bytes: 16 << 20,
+            token_ttl: Duration::from_secs(300),
+            lease_notes: None,
+        }
+    }
+
+    /// Returns the election timeout before randomization. A peer that is silent for longer counts as down.
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.raft.election_ticks * self.heartbeat
+    }
+
+    pub(super) fn raft_id(&self) -> MemberId {
+        MemberId(self.member)
+    }
+}

@@ -1,0 +1,150 @@
+//! The types that the replica exchanges with its driver: call IDs, events, work and fatal errors.
+
+use std::collections::VecDeque;
+
+use super::CheckpointJob;
+use super::message::LeaseTimes;
+use super::write_timings::Passage;
+use crate::apply::Answer;
+use crate::disk::{Op, Token};
+use crate::error::ApiError;
+use crate::mvcc::history::OpenError;
+use crate::pager;
+use crate::wal::WalFailure;
+
+/// Identifies a call that the driver has made, so that the driver can match an [`Event`] to it.
+///
+/// The driver chooses the number and the replica does not interpret it. Every value except
+/// [`CallId::DETACHED`] is available.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct CallId(pub u64);
+
+impl CallId {
+    /// Marks a call whose outcome the driver does not need, such as a prefetch. [`Replica::poll_event`]
+    /// returns no event for it.
+    ///
+    /// [`Replica::poll_event`]: super::Replica::poll_event
+    pub const NOBODY: CallId = CallId(u64::MAX);
+}
+
+/// The origin of a request inside the replica, which determines where its outcome is delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Caller {
+    /// A call from the driver. The outcome is returned as an [`Event`].
+    Client(CallId),
+    /// A request from a read view, with the number that the view publisher assigned to it. The outcome goes
+    /// to the view's mailbox.
+    View(u64),
+    /// A request that the replica made itself.
+    Internal(InternalCall),
+}
+
+// One `Caller` is stored for every pending request, so it must stay small.
+const _: () = assert!(size_of::<Caller>() <= 16);
+
+/// The purpose of a request that the replica made itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum InternalCall {
+    /// A request whose outcome is ignored.
+    Detached,
+    /// The revocation of an expired lease.
+    LeaseRevoke,
+    /// A lease checkpoint, which records the remaining TTL of leases.
+    LeaseCheckpoint,
+    /// The activation of this member's NOSPACE alarm.
+    NoSpaceAlarm,
+    /// A peer's lease request that has to wait, or a leadership check, numbered by the lease forwarder.
+    LeaseForwarder(u64),
+}
+
+impl From<CallId> for Caller {
+    fn from(call: CallId) -> Caller {
+        if call == CallId::NOBODY { Caller::Internal(InternalCall::Detached) } else { Caller::Client(call) }
+    }
+}
+
+/// The outcome of a call.
+///
+/// The driver receives events addressed by [`CallId`]. Inside the replica they are addressed by [`Caller`].
+#[derive(Debug)]
+pub enum Event<C = CallId> {
+    /// A write has completed or failed. Each admitted write produces exactly one such event.
+    Answer {
+        /// The call that proposed the write.
+        call: C,
+        /// The response to the write, or its error.
+        answer: Answer,
+        /// When the write was submitted to the WAL and when it became durable.
+        passage: Passage,
+    },
+    /// A waiting call may continue: its read index is published, the data that it missed may now be in
+    /// memory, or another condition that it waited for holds.
+    Go {
+        /// The waiting call.
+        call: C,
+    },
+    /// The leader has reported the TTL of a lease, after renewing the lease if that was requested.
+    Lease {
+        /// The call that made the lease request.
+        call: C,
+        /// The TTLs of the lease, or `None` if the lease does not exist.
+        times: Option<LeaseTimes>,
+    },
+    /// A waiting call other than a write has failed.
+    Refused {
+        /// The waiting call.
+        call: C,
+        /// The error to return to the client.
+        error: ApiError,
+    },
+}
+
+/// Events that components have emitted and that have not been delivered yet, oldest first.
+pub(super) type EventQueue = VecDeque<Event<Caller>>;
+
+/// I/O or blocking work that the driver performs for the replica.
+#[derive(Debug)]
+pub enum Work {
+    /// A disk operation. The driver passes the token and the outcome to
+    /// [`Replica::on_disk`](super::Replica::on_disk).
+    Disk(Token, Op),
+    /// A checkpoint to write on a background thread and return to
+    /// [`Replica::on_checkpoint`](super::Replica::on_checkpoint).
+    Checkpoint(CheckpointJob),
+    /// Memory to fault in on a background thread before it is needed. The result goes to
+    /// [`Replica::on_prefaulted`](super::Replica::on_prefaulted).
+    Prefault(pager::Prefault),
+    /// Mapped index pages to fault in on a background thread. The result goes to
+    /// [`Replica::on_populated`](super::Replica::on_populated).
+    Populate(pager::Populate),
+}
+
+/// An error after which the replica must not be used again. The process must exit.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Fatal {
+    /// An operation on the WAL failed.
+    #[error("{0}")]
+    Log(WalFailure),
+    /// An operation on the history files or the reserve file failed, or the history is corrupt.
+    #[error("{0}")]
+    History(OpenError),
+    /// An operation on the index file or an incoming snapshot failed, or the index is corrupt.
+    #[error("{0}")]
+    Index(pager::MapError),
+    /// Stored data is corrupt or cannot be decoded. The text describes which data.
+    #[error("{0}")]
+    Damaged(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_call_id_except_the_detached_one_belongs_to_a_client() {
+        for number in [0, 1 << 63, 3 << 62, u64::MAX - 1] {
+            assert_eq!(Caller::from(CallId(number)), Caller::Client(CallId(number)));
+        }
+        assert_eq!(Caller::from(CallId::NOBODY), Caller::Internal(InternalCall::Detached));
+    }
+}

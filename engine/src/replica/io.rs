@@ -1,0 +1,291 @@
+//! The replica's inputs and outputs: disk work and its completions, peer messages, and events.
+//!
+//! These methods route each item to or from the component that owns it, and set the priority among the
+//! outputs.
+
+use std::time::Instant;
+
+use raft::{LogIndex, MemberId, StepError};
+
+use super::lease::forward::PeerRequest;
+use super::message::{LeaseBody, MemberBody, Message, TransferBody};
+use super::{Caller, CheckpointJob, Event, Fatal, InternalCall, Maintenance, Replica, Work};
+use crate::command::RequestId;
+use crate::disk::{Outcome, Owner, Token};
+use crate::error::ApiError;
+use crate::mvcc::history::cold::Wanted;
+use crate::pager::{self, MapError};
+
+impl Replica {
+    /// Returns the next item of work for the driver, most urgent first. The driver drains this after every
+    /// iteration.
+    pub fn poll_work(&mut self) -> Option<Work> {
+        if let Some((token, op)) = self.log.wal_mut().poll(!self.proposals.has_recently_proposed()) {
+            return Some(Work::Disk(token, op));
+        }
+        self.proposals.set_recently_proposed(false);
+        if let Some((token, op)) = self.snapshot_receiver.poll_disk() {
+            return Some(Work::Disk(token, op));
+        }
+        if self.snapshot_receiver.is_installing() {
+            return None;
+        }
+        if let Some((token, op)) = self.maintenance.reserve.poll_disk() {
+            return Some(Work::Disk(token, op));
+        }
+        let history_op = self.store.history_mut().poll_disk();
+        for part in self.store.history_mut().take_settled() {
+            self.on_loaded(Some(part));
+        }
+        if let Some((token, op)) = history_op {
+            return Some(Work::Disk(token, op));
+        }
+        if let Some(load) = self.loader.poll_load(&mut self.store) {
+            return Some(load);
+        }
+        if let Some(job) = self.maintenance.checkpointer.poll_job() {
+            return Some(Work::Checkpoint(job));
+        }
+        if let Some(prefault) = self.store.pages_mut().poll_prefault() {
+            return Some(Work::Prefault(prefault));
+        }
+        self.loader.poll_preload(&mut self.store)
+    }
+
+    /// Handles the completion of a [`Work::Disk`] operation.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if the operation failed or read corrupt data. Most writes that find the disk full
+    /// are retried instead.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `token` does not belong to an operation that [`Replica::poll_work`] returned.
+    pub fn on_disk(&mut self, token: Token, outcome: Outcome) -> Result<(), Fatal> {
+        match token.owner {
+            Owner::Log => {
+                self.log.wal_mut().on_completed(token, outcome).map_err(Fatal::Log)?;
+                self.raft.persisted(self.snapshot_receiver.limit_persisted(self.log.durable()));
+            }
+            Owner::History => {
+                let loaded = self.store.history_mut().on_completed(token, outcome).map_err(Fatal::History)?;
+                if let Some(part) = loaded {
+                    self.on_loaded(Some(part));
+                }
+            }
+            Owner::Index => {
+                self.loader.on_pages_read(&mut self.store, token, outcome)?;
+                self.on_loaded(None);
+            }
+            Owner::Checkpoint => unreachable!("checkpoint operations are completed by the checkpoint job"),
+            Owner::Reserve => self.maintenance.reserve.on_disk(self.next_tick, outcome)?,
+            Owner::Incoming => self.snapshot_receiver.on_disk(self.next_tick, outcome, &mut self.outbox)?,
+        }
+        Ok(())
+    }
+
+    /// Handles the completion of a [`Work::Prefault`] job.
+    pub fn on_prefaulted(&mut self, done: pager::Prefaulted) {
+        self.store.pages_mut().on_prefaulted(done);
+    }
+
+    /// Handles the completion of a [`Work::Populate`] job.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal::Index`] if the pages could not be read or are corrupt.
+    pub fn on_populated(&mut self, done: pager::Populated) -> Result<(), Fatal> {
+        self.loader.on_pages_populated(&mut self.store, done)?;
+        self.on_loaded(None);
+        Ok(())
+    }
+
+    /// Resumes the calls and background tasks that wait for a load. `history_part` is the part of the history
+    /// that was loaded or no longer exists, or `None` if index pages were loaded.
+    fn on_loaded(&mut self, history_part: Option<Wanted>) {
+        match history_part {
+            Some(part) => self.loader.resume_history_waiters(part, &mut self.events),
+            None => self.loader.resume_page_waiters(&mut self.events),
+        }
+        self.applies.on_loaded();
+        self.maintenance.on_loaded();
+        self.snapshot_sender.on_loaded();
+    }
+
+    /// Handles the return of a [`Work::Checkpoint`] job. A durable checkpoint releases old WAL segments and
+    /// compacts the Raft log. A job that found the disk full is retried later.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal::Index`] if `outcome` is an error.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the job has neither run to completion nor found the disk full.
+    pub fn on_checkpoint(&mut self, job: CheckpointJob, outcome: Result<(), MapError>) -> Result<(), Fatal> {
+        outcome.map_err(Fatal::Index)?;
+        let Some(applied) = self.maintenance.checkpointer.on_job_returned(job, &mut self.store) else {
+            return Ok(());
+        };
+        self.maintenance.reserve.on_checkpoint_durable();
+        if self.snapshot_receiver.is_installing() {
+            // The Raft log already starts after the received snapshot.
+            return Ok(());
+        }
+        self.log.wal_mut().release(applied.index, self.maintenance.reserve.is_space_scarce());
+        let applied = LogIndex(applied.index);
+        match self.snapshot_sender.retain_log_after(self.next_tick, |member| self.raft.matched(member)) {
+            Some(index) => self.raft.compact_behind(applied, index),
+            None => self.raft.compact(applied),
+        }
+        Ok(())
+    }
+
+    /// Returns the next event for one of the driver's calls. The driver drains this after every iteration.
+    ///
+    /// Events for read views and for the replica's own requests are delivered as a side effect.
+    pub fn poll_event(&mut self) -> Option<Event> {
+        use Caller::{Client, Internal, View};
+        loop {
+            match self.events.pop_front()? {
+                Event::Answer { call: Client(call), answer, passage } => {
+                    return Some(Event::Answer { call, answer, passage });
+                }
+                Event::Go { call: Client(call) } => return Some(Event::Go { call }),
+                Event::Lease { call: Client(call), times } => return Some(Event::Lease { call, times }),
+                Event::Refused { call: Client(call), error } => return Some(Event::Refused { call, error }),
+                Event::Go { call: View(request) } => self.views.reply(request, Ok(()), self.store.history()),
+                Event::Refused { call: View(request), error } => {
+                    self.views.reply(request, Err(error), self.store.history());
+                }
+                Event::Answer { call: Internal(InternalCall::Detached), .. } => {}
+                Event::Answer { call, .. } | Event::Go { call } => self.lease_forwarder.wake(call),
+                Event::Refused { call, .. } => self.lease_forwarder.on_failed(call),
+                Event::Lease { call, times } => self.lease_forwarder.complete(call, times, &mut self.outbox),
+            }
+        }
+    }
+
+    /// Returns the next message for a peer, urgent ones first. The driver drains this after every iteration.
+    pub fn poll_message(&mut self) -> Option<Message> {
+        self.outbox.poll(&mut self.raft)
+    }
+
+    /// Handles a message from a peer. A message from a removed member is ignored, and the sender is notified
+    /// of its removal.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StepError`] if the message is malformed or was delivered to the wrong member. The message is
+    /// dropped and the replica remains usable.
+    pub fn step(&mut self, now: Instant, message: Message) -> Result<(), StepError> {
+        let from = message.from();
+        if self.store.roster().is_removed(from) {
+            self.outbox.send_membership(from, MemberBody::Removed);
+            return Ok(());
+        }
+        self.cluster.liveness.on_message(now, from);
+        self.cluster.local_member.on_message(now, &message);
+        let is_for_this_member = message.to() == self.config.member && from != self.config.member;
+        match message {
+            Message::Raft(message) => return self.step_raft(message),
+            _ if !is_for_this_member => return Err(StepError::Misdelivered),
+            Message::Member { body, .. } => return self.step_membership(now, from, body),
+            Message::Lease { number, body, .. } => {
+                if !self.raft.conf_state().members().any(|member| member.0 == from) {
+                    return Err(StepError::Misdelivered);
+                }
+                self.step_lease(now, from, number, body);
+            }
+            Message::Hash { number, body, .. } => {
+                if self.store.roster().get(from).is_none() {
+                    return Err(StepError::Misdelivered);
+                }
+                let Maintenance { corruption_checker, hasher, .. } = &mut self.maintenance;
+                corruption_checker.on_message(from, number, body, &self.store, hasher, &mut self.outbox);
+            }
+            Message::Transfer { number, body: TransferBody::Piece { meta, bytes }, .. } => {
+                let Replica { snapshot_receiver, raft, store, outbox, next_tick, .. } = self;
+                if snapshot_receiver.accepts(*next_tick, from, &meta) {
+                    snapshot_receiver.on_chunk(number, meta, &bytes, raft, store.history(), outbox);
+                }
+            }
+            Message::Transfer { number, body: TransferBody::Taken(next), .. } => {
+                self.snapshot_sender.on_ack(now, MemberId(from), number, next, &mut self.raft);
+            }
+        }
+        Ok(())
+    }
+
+    fn step_raft(&mut self, message: raft::Message) -> Result<(), StepError> {
+        match &message.payload {
+            // Members send snapshots and membership changes in messages of their own, never as plain Raft
+            // messages.
+            raft::Payload::Snapshot { .. } => Err(StepError::Malformed),
+            raft::Payload::Propose { kind, .. } if *kind != raft::EntryKind::Normal => {
+                Err(StepError::Malformed)
+            }
+            // A member whose disk is full declines a leader transfer.
+            raft::Payload::TimeoutNow if self.lacks_room() => Ok(()),
+            _ => self.raft.step(message),
+        }
+    }
+
+    fn step_membership(&mut self, now: Instant, from: u64, body: MemberBody) -> Result<(), StepError> {
+        match body {
+            MemberBody::Change { term, number, change } => {
+                let (changes, request) = (&mut self.cluster.conf_changes, (from, RequestId(number)));
+                return changes.on_forwarded(now, request, term, &change, &self.raft, &mut self.outbox);
+            }
+            // This is a report of a full disk, not a rejection; see `MemberBody::DISK_FULL`.
+            MemberBody::Refused { number: 0, error: ApiError::NoSpace } => {
+                self.maintenance.disk_space.on_peer_full(now, from);
+            }
+            MemberBody::Refused { number, error } => {
+                if self.cluster.conf_changes.was_sent(RequestId(number)) {
+                    self.fail_proposal(RequestId(number), error);
+                }
+            }
+            // Only a removed member gets a response to its probe, and `step` has already handled that case.
+            MemberBody::Question => {}
+            MemberBody::Removed => self.cluster.local_member.mark_removed(),
+        }
+        Ok(())
+    }
+
+    fn step_lease(&mut self, now: Instant, from: u64, request_id: u64, body: LeaseBody) {
+        match body {
+            LeaseBody::Question { id, renew } => {
+                let request = PeerRequest { from, request_id, lease: id, renew };
+                let authority = self.lease_authority(now);
+                let check = self.lease_forwarder.on_request(
+                    now,
+                    request,
+                    authority,
+                    &mut self.leases,
+                    &mut self.outbox,
+                );
+                self.confirm_leadership(now, check);
+            }
+            LeaseBody::Answer(times) => self.lease_forwarder.on_response(request_id, times, &mut self.events),
+        }
+    }
+
+    /// Reports that messages to `member` are being lost. A leader then probes that member's log again.
+    pub fn on_unreachable(&mut self, member: u64) {
+        self.raft.report_unreachable(MemberId(member));
+    }
+
+    /// Reports that `member` has opened its connection to this member.
+    pub fn on_connected(&mut self, now: Instant, member: u64) {
+        self.cluster.liveness.on_connected(now, member);
+    }
+
+    /// Reports that `member` has closed its connection to this member. If it was the leader, an election
+    /// starts without waiting for the election timeout.
+    pub fn on_disconnected(&mut self, member: u64) {
+        self.cluster.liveness.on_disconnected(member);
+        self.raft.suspect(MemberId(member));
+    }
+}

@@ -1,0 +1,123 @@
+//! The adapter between Raft and the WAL: it turns each Raft append into WAL records.
+//!
+//! Raft numbers its appends with a [`LogPosition`], which is unrelated to entry indexes and restarts with the
+//! process. The WAL reports the position up to which it is durable, and the replica passes that back to Raft.
+
+use raft::{LogPosition, Raft};
+
+use super::maintenance::checkpoint_meta::{self, Members};
+use crate::seeded::{self, Bug};
+use crate::wal::{self, EntryId};
+
+/// The WAL writer, and a summary of what has been submitted to it.
+pub struct RaftLog {
+    wal: wal::Writer,
+    /// The position of the newest append submitted to the WAL.
+    position: LogPosition,
+    /// The term and vote in the newest hard state record.
+    term_and_vote: (u64, Option<u64>),
+    /// Bytes of entry data submitted since the process started.
+    appended_bytes: u64,
+    /// Whether the WAL still records that acknowledged entries or votes have been lost.
+    recovering: bool,
+}
+
+impl RaftLog {
+    /// Wraps a newly opened WAL whose newest hard state is `hard_state`.
+    pub fn new(wal: wal::Writer, hard_state: &wal::HardState, recovering: bool) -> RaftLog {
+        let term_and_vote = (hard_state.term, hard_state.vote);
+        RaftLog { wal, position: LogPosition(0), term_and_vote, appended_bytes: 0, recovering }
+    }
+
+    pub fn wal(&self) -> &wal::Writer {
+        &self.wal
+    }
+
+    pub fn wal_mut(&mut self) -> &mut wal::Writer {
+        &mut self.wal
+    }
+
+    /// Returns the position of the newest append submitted to the WAL.
+    pub fn position(&self) -> LogPosition {
+        self.position
+    }
+
+    /// Returns the position up to which the WAL is durable.
+    pub fn durable(&self) -> LogPosition {
+        LogPosition(self.wal.durable())
+    }
+
+    /// Returns the bytes of entry data submitted since the process started.
+    pub fn appended_bytes(&self) -> u64 {
+        self.appended_bytes
+    }
+
+    /// Submits one Raft append to the WAL. If the append carries a configuration, `conf_index` is stored with
+    /// it as the index of the change that produced it.
+    pub fn append(&mut self, append: raft::Append, conf_index: u64, raft: &mut Raft) {
+        let position = append.position.0;
+        assert!(
+            append.position >= self.position,
+            "Raft emitted append {:?} after the later append {:?}",
+            append.position,
+            self.position
+        );
+        let hard_state = wal::HardState {
+            term: append.hard_state.term.0,
+            vote: append.hard_state.vote.map(|member| member.0),
+            commit: append.hard_state.commit.0,
+        };
+        let term_and_vote = (hard_state.term, hard_state.vote);
+        if self.term_and_vote != term_and_vote {
+            self.wal.push_hard_state(position, hard_state);
+            self.term_and_vote = term_and_vote;
+        } else {
+            // The commit index is only a hint, so it does not need a write of its own.
+            self.wal.note_commit(hard_state.commit);
+        }
+        if let Some(snapshot) = &append.snapshot {
+            let mark = EntryId { index: snapshot.index.0, term: snapshot.term.0 };
+            self.wal.push_snapshot_mark(position, mark);
+        }
+        if let Some(from) = append.truncate_from.filter(|_| !seeded::is(Bug::ForgetTruncation)) {
+            let keep = from.prev();
+            let term = raft.term_at(keep).expect("the entry before a truncation point is in the Raft log");
+            self.wal.push_truncate(position, EntryId { index: keep.0, term: term.0 });
+        }
+        let entries: Vec<wal::Entry> = append.entries.into_iter().map(wal_entry).collect();
+        self.appended_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
+        if let Some(conf_state) = &append.conf_state {
+            let members = Members { conf_state: conf_state.clone(), index: conf_index };
+            self.wal.push_conf_state(position, members.encode());
+        }
+        // This call comes last because `entries` may be empty. The position then becomes durable together
+        // with whatever was submitted before it.
+        self.wal.push_entries(position, &entries);
+        self.position = append.position;
+        if seeded::is(Bug::AckBeforeDurable) {
+            raft.persisted(append.position);
+        }
+    }
+
+    /// Records that the member has regained everything it had lost. Does nothing unless the WAL was opened in
+    /// the recovering state.
+    pub fn finish_recovery(&mut self) {
+        if self.recovering {
+            self.recovering = false;
+            self.wal.push_recovered(self.position.0);
+        }
+    }
+
+    /// Appends the record that marks a graceful shutdown.
+    pub fn append_stop(&mut self) {
+        self.wal.push_stop(self.position.0);
+    }
+}
+
+fn wal_entry(entry: raft::Entry) -> wal::Entry {
+    let kind = match entry.kind {
+        raft::EntryKind::Normal => checkpoint_meta::NORMAL,
+        raft::EntryKind::ConfChange => checkpoint_meta::CONF_CHANGE,
+    };
+    wal::Entry { term: entry.term.0, index: entry.index.0, kind, data: entry.data }
+}

@@ -1,0 +1,261 @@
+//! The follower's side of a Raft snapshot transfer.
+//!
+//! Incoming chunks are written to a *spool*: a set of new files next to the current state. When the spool is
+//! complete and durable, the snapshot is installed in four steps:
+//!
+//! 1. Raft accepts the snapshot and appends a mark to the WAL. From here on the receiver is *installing*, and
+//!    WAL writes from the mark on are not reported to Raft as persisted.
+//! 2. The mark becomes durable.
+//! 3. A commit record is written to the spool.
+//! 4. The driver reopens the data directory, which builds the new index from the spool.
+//!
+//! A crash before step 3 leaves the old state in effect. After step 3, opening the directory finishes the
+//! installation.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use raft::{LogIndex, LogPosition, Raft};
+
+use crate::disk::{FileName, Op, Outcome, Owner, Token};
+use crate::mvcc::history::History;
+use crate::pager::MapError;
+use crate::replica::Fatal;
+use crate::replica::message::{Outbox, TransferBody};
+use crate::snapshot::transfer::Piece;
+use crate::snapshot::transfer::spool::{Spool, Stage};
+use crate::types::Seq;
+
+/// How long chunks are ignored after a spool has filled the disk. This leaves the remaining space to the WAL.
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(5);
+
+/// The snapshot that this member is receiving, if any.
+#[derive(Debug, Default)]
+pub struct SnapshotReceiver {
+    local_id: u64,
+    spool: Option<Spool>,
+    /// The files of abandoned spools. They are deleted before the next spool writes anything, since it reuses
+    /// their names.
+    files_to_delete: Vec<FileName>,
+    /// The disk operation in flight. There is at most one.
+    in_flight: Option<Operation>,
+    last_token_id: u64,
+    /// Chunks are ignored until this time because the disk was full.
+    paused_until: Option<Instant>,
+    /// The WAL position of the snapshot mark, once Raft has accepted the snapshot.
+    mark: Option<LogPosition>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Operation {
+    /// An operation of the current spool.
+    Spool,
+    /// A deletion, or the last operation of a spool that has been abandoned since.
+    Cleanup,
+}
+
+/// A snapshot that has been received completely and can be offered to Raft.
+#[derive(Debug)]
+pub struct CompleteSnapshot {
+    /// The leader's Raft message that announces the snapshot.
+    pub message: raft::Message,
+    /// The index of the newest configuration change in the snapshot.
+    pub conf_index: u64,
+}
+
+impl SnapshotReceiver {
+    pub fn new(local_id: u64) -> SnapshotReceiver {
+        SnapshotReceiver { local_id, ..SnapshotReceiver::default() }
+    }
+
+    /// Returns whether Raft has accepted a snapshot that the store does not contain yet.
+    pub fn is_installing(&self) -> bool {
+        self.mark.is_some()
+    }
+
+    /// Returns whether the spool's commit record is durable, so that the data directory can be reopened.
+    pub fn is_committed(&self) -> bool {
+        self.spool.as_ref().is_some_and(|spool| spool.stage() == Stage::Committed)
+    }
+
+    /// Records that Raft has accepted the snapshot, and that the WAL marks it at `position`.
+    pub fn on_wal_mark(&mut self, position: LogPosition) {
+        assert!(
+            self.spool.is_some() && self.mark.is_none(),
+            "Raft logged a snapshot mark at {position}, but no received snapshot is waiting for one"
+        );
+        self.mark = Some(position);
+    }
+
+    /// Returns the position to report to Raft as persisted when the WAL is durable up to `durable`. The mark
+    /// and everything after it count only once the snapshot is installed.
+    pub fn limit_persisted(&self, durable: LogPosition) -> LogPosition {
+        self.mark.map_or(durable, |mark| durable.min(LogPosition(mark.0 - 1)))
+    }
+
+    /// Returns whether a chunk that `from` sent together with `raft_message` should be processed.
+    pub fn accepts(&self, now: Instant, from: u64, raft_message: &raft::Message) -> bool {
+        raft_message.from.0 == from
+            && raft_message.to.0 == self.local_id
+            && !self.is_installing()
+            && self.paused_until.is_none_or(|until| now >= until)
+    }
+
+    /// Handles a chunk that [`SnapshotReceiver::accepts`] has allowed. The header of a new transfer replaces
+    /// any current transfer.
+    pub fn on_chunk(
+        &mut self,
+        transfer_id: u64,
+        raft_message: raft::Message,
+        bytes: &Bytes,
+        raft: &mut Raft,
+        history: &History,
+        outbox: &mut Outbox,
+    ) {
+        let raft::Payload::Snapshot { meta } = &raft_message.payload else { return };
+        let from = raft_message.from.0;
+        let mut ack = |next| outbox.send_snapshot(from, transfer_id, TransferBody::Taken(next));
+        if raft_message.term < raft.term() {
+            // The sender is no longer the leader. Raft responds to that itself.
+            let _ = raft.step(raft_message);
+            return;
+        }
+        if meta.index <= raft.commit_index() {
+            // This member already has everything in the snapshot. An earlier acknowledgement may have been
+            // lost.
+            let _ = raft.step(raft_message);
+            return ack(Seq(u64::MAX));
+        }
+        let Some(chunk) = Piece::decode(bytes) else { return };
+        let spool = match &mut self.spool {
+            Some(spool) if spool.number == transfer_id && spool.meta.from.0 == from => spool,
+            _ if chunk.at() != Seq(0) => return ack(Seq(0)),
+            _ => {
+                self.abandon();
+                self.spool.insert(Spool::new(raft_message, transfer_id, history.successor()))
+            }
+        };
+        if let Some(next) = spool.take(&chunk) {
+            ack(next);
+        }
+    }
+
+    /// Moves the spool through the installation steps, or abandons it if it has become useless.
+    ///
+    /// Returns the snapshot when it is ready for Raft. The caller must then pass it to Raft, log Raft's
+    /// appends, and call [`SnapshotReceiver::on_offered_to_raft`].
+    pub fn poll_complete(
+        &mut self,
+        commit_index: LogIndex,
+        durable: LogPosition,
+        conf_index: u64,
+    ) -> Option<CompleteSnapshot> {
+        let spool = self.spool.as_mut()?;
+        if spool.stage() != Stage::Whole {
+            let raft::Payload::Snapshot { meta } = &spool.meta.payload else {
+                unreachable!("a spool is created only from a snapshot message")
+            };
+            if spool.stage() == Stage::Gathering && meta.index <= commit_index {
+                // Another leader has brought this member up to date from its log.
+                self.abandon();
+            }
+            return None;
+        }
+        if let Some(mark) = self.mark {
+            if durable >= mark {
+                spool.commit();
+            }
+            return None;
+        }
+        let snapshot_conf_index = spool.head.as_ref().expect("a complete spool has a header").members.index;
+        if snapshot_conf_index < conf_index {
+            // A member must never return to an older configuration. The leader will send a newer snapshot.
+            self.abandon();
+            return None;
+        }
+        Some(CompleteSnapshot { message: spool.meta.clone(), conf_index: snapshot_conf_index })
+    }
+
+    /// Acknowledges the last chunk if Raft has accepted the snapshot, and otherwise abandons it. Returns
+    /// whether it was accepted.
+    pub fn on_offered_to_raft(&mut self, outbox: &mut Outbox) -> bool {
+        if !self.is_installing() {
+            // The snapshot is from an earlier term, or the log already contains its entries.
+            self.abandon();
+            return false;
+        }
+        // With an earlier acknowledgement, the leader would send the following entries before Raft knew of
+        // the snapshot, and Raft would reject them.
+        let spool = self.spool.as_ref().expect("a snapshot that is being installed has a spool");
+        outbox.send_snapshot(spool.meta.from.0, spool.number, TransferBody::Taken(spool.next()));
+        true
+    }
+
+    /// Returns the next disk operation, unless one is in flight.
+    pub fn poll_disk(&mut self) -> Option<(Token, Op)> {
+        if self.in_flight.is_some() {
+            return None;
+        }
+        let (operation, op) = match self.files_to_delete.pop() {
+            Some(file) => (Operation::Cleanup, Op::Remove { file }),
+            None => (Operation::Spool, self.spool.as_ref()?.op()?.clone()),
+        };
+        self.in_flight = Some(operation);
+        self.last_token_id += 1;
+        Some((Token { owner: Owner::Incoming, id: self.last_token_id }, op))
+    }
+
+    /// Handles the completion of the disk operation in flight. A full disk is fatal only while the snapshot
+    /// is being installed.
+    pub fn on_disk(&mut self, now: Instant, outcome: Outcome, outbox: &mut Outbox) -> Result<(), Fatal> {
+        match (self.in_flight.take().expect("a disk operation was in flight"), outcome) {
+            (Operation::Spool, Ok(_)) => {
+                let spool =
+                    self.spool.as_mut().expect("the operation of an abandoned spool counts as cleanup");
+                if let Some(next) = spool.on_done() {
+                    outbox.send_snapshot(spool.meta.from.0, spool.number, TransferBody::Taken(next));
+                }
+            }
+            // The leader sends the snapshot again, or times out and begins a new transfer.
+            (Operation::Spool, Err(error)) if error.is_full() && !self.is_installing() => {
+                self.paused_until = Some(now + DISK_FULL_PAUSE);
+                self.abandon();
+            }
+            (Operation::Cleanup, Ok(_)) => {}
+            // The abandoned spool never created this file, or its last write found the disk full.
+            (Operation::Cleanup, Err(error)) if error.is_missing() || error.is_full() => {}
+            (_, Err(error)) => return Err(Fatal::Index(MapError::Disk(error))),
+        }
+        Ok(())
+    }
+
+    /// Discards the current spool, if there is one, and schedules the deletion of its files.
+    fn abandon(&mut self) {
+        assert_eq!(self.mark, None, "a snapshot that Raft has accepted cannot be abandoned");
+        self.files_to_delete.extend(self.spool.take().iter().flat_map(Spool::files));
+        self.in_flight = self.in_flight.and(Some(Operation::Cleanup));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, disk_full, snapshot_message};
+
+    #[test]
+    fn chunks_are_ignored_for_five_seconds_after_the_disk_was_full() {
+        let (clock, message) = (Clock::new(), snapshot_message(2, 1, 100));
+        let mut receiver = SnapshotReceiver { in_flight: Some(Operation::Spool), ..SnapshotReceiver::new(1) };
+        assert!(receiver.accepts(clock.at(0), 2, &message));
+        assert!(!receiver.accepts(clock.at(0), 3, &message), "the Raft message names another sender");
+        receiver.on_disk(clock.at(0), disk_full(), &mut Outbox::new(1)).unwrap();
+        assert!(!receiver.accepts(clock.at(4999), 2, &message));
+        assert!(receiver.accepts(clock.at(5000), 2, &message));
+    }
+
+    #[test]
+    fn wal_positions_from_the_snapshot_mark_on_are_not_reported_as_persisted() {
+        let receiver = SnapshotReceiver { mark: Some(LogPosition(10)), ..SnapshotReceiver::new(1) };
+        assert_eq!([8, 10, 12].map(|durable| receiver.limit_persisted(LogPosition(durable)).0), [8, 9, 9]);
+    }
+}

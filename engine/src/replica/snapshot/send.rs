@@ -1,0 +1,403 @@
+//! The leader's side of a Raft snapshot transfer.
+//!
+//! The sender does not copy the store. It records the published state in a header, holds back reclaim at the
+//! header's watermark, and reads the records from the history while it sends them. If no acknowledgement
+//! arrives, it resends everything from the last acknowledged record.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use raft::{LogIndex, MemberId, Raft, SnapshotMeta, Term};
+
+use crate::mvcc::Cold;
+use crate::mvcc::history::record::ALIGN;
+use crate::mvcc::index::table::Table;
+use crate::replica::cache_miss::CacheLoader;
+use crate::replica::maintenance::checkpoint_meta::Members;
+use crate::replica::message::{Outbox, TransferBody};
+use crate::replica::{Fatal, WritableStore};
+use crate::seeded::{self, Bug};
+use crate::snapshot::transfer::chunk::TABLES;
+use crate::snapshot::transfer::{Head, Piece};
+use crate::types::{Revision, Seq};
+use crate::wal::EntryId;
+
+/// Maximum number of unacknowledged chunks per transfer.
+const WINDOW_CHUNKS: usize = 8;
+
+/// A chunk is full once it holds this many bytes of records.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// Maximum number of records to examine for one chunk. After a compaction most may be obsolete, and those add
+/// no bytes.
+const CHUNK_RECORDS_MAX: usize = 4096;
+
+/// Unacknowledged chunks are sent again when this long has passed since the last chunk was sent.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A transfer fails when it has had no acknowledgement for this long.
+const ACK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long the leader keeps the log entries after a delivered snapshot. The recipient must first build an
+/// index, which takes several minutes for a hundred million records.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// Maximum number of concurrent transfers.
+const TRANSFERS_MAX: usize = 2;
+
+/// The snapshot transfers from this member to its followers.
+#[derive(Debug, Default)]
+pub struct SnapshotSender {
+    /// The followers that need a snapshot and whose transfer has not begun.
+    requested: Vec<MemberId>,
+    transfers: BTreeMap<MemberId, OutgoingTransfer>,
+    last_transfer_id: u64,
+    /// The snapshots that were delivered and may still be being installed.
+    delivered: Vec<DeliveredSnapshot>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct DeliveredSnapshot {
+    to: MemberId,
+    at: Instant,
+    /// The last entry that the snapshot includes.
+    index: LogIndex,
+}
+
+/// A transfer to one follower. Positions are sequence numbers of records, and zero stands for the header.
+#[derive(Debug)]
+struct OutgoingTransfer {
+    id: u64,
+    /// Raft's snapshot message, which accompanies every chunk.
+    raft_message: raft::Message,
+    header: Box<Head>,
+    /// The last record at the header's reclaim watermark, once it has been looked up.
+    last_seq_at_watermark: Option<Seq>,
+    /// Everything before this position has been acknowledged.
+    acked: Seq,
+    /// The position at which the next chunk starts.
+    next: Seq,
+    /// The start positions of the unacknowledged chunks.
+    in_flight: Vec<Seq>,
+    sent_at: Instant,
+    acked_at: Instant,
+    /// Whether the next chunk waits for a load after a cache miss.
+    blocked: bool,
+}
+
+impl SnapshotSender {
+    /// Creates an idle sender. Transfer IDs count up from `nonce`, which must be far from the IDs of every
+    /// other process run.
+    pub fn new(nonce: u64) -> SnapshotSender {
+        SnapshotSender { last_transfer_id: nonce, ..SnapshotSender::default() }
+    }
+
+    /// Returns the oldest revision that a transfer in progress needs. Reclaim must not pass it.
+    pub fn oldest_revision(&self) -> Option<Revision> {
+        self.transfers.values().map(|transfer| transfer.header.floor).min()
+    }
+
+    /// Returns the index after which the Raft log must be kept for the followers that are receiving or
+    /// installing a snapshot. `matched` gives a follower's match index.
+    pub fn retain_log_after(
+        &mut self,
+        now: Instant,
+        matched: impl Fn(MemberId) -> Option<LogIndex>,
+    ) -> Option<LogIndex> {
+        self.delivered.retain(|snapshot| {
+            now < snapshot.at + INSTALL_TIMEOUT
+                && matched(snapshot.to).is_some_and(|matched| matched < snapshot.index)
+        });
+        let in_progress = self.transfers.values().map(|transfer| LogIndex(transfer.header.applied.index));
+        in_progress.chain(self.delivered.iter().map(|snapshot| snapshot.index)).min()
+    }
+
+    /// Returns whether a chunk can be sent now.
+    pub fn has_work(&self) -> bool {
+        self.transfers.values().any(OutgoingTransfer::can_send)
+    }
+
+    /// Lets the transfers continue after a load has completed.
+    pub fn on_loaded(&mut self) {
+        self.transfers.values_mut().for_each(|transfer| transfer.blocked = false);
+    }
+
+    /// Takes from Raft the followers that need a snapshot.
+    pub fn collect_requests(&mut self, raft: &mut Raft) {
+        self.requested.extend(std::iter::from_fn(|| raft.poll_snapshot_request()));
+    }
+
+    /// Begins the requested transfers, as far as the limit allows.
+    ///
+    /// The store must be fully published up to the entry `published`, and that must include the configuration
+    /// change at `conf_index`.
+    pub fn begin_transfers(
+        &mut self,
+        now: Instant,
+        (published, conf_index): (EntryId, u64),
+        raft: &mut Raft,
+        store: &mut WritableStore,
+        loader: &mut CacheLoader,
+        outbox: &mut Outbox,
+    ) -> Result<(), Fatal> {
+        for to in std::mem::take(&mut self.requested) {
+            if self.transfers.len() >= TRANSFERS_MAX && !self.transfers.contains_key(&to) {
+                self.requested.push(to);
+                continue;
+            }
+            let conf = Members { conf_state: raft.conf_state().clone(), index: conf_index };
+            match build_header(store, published, conf) {
+                Ok(header) => self.begin(now, to, header, raft, outbox),
+                Err(miss) => {
+                    loader.request_load(store, &miss)?;
+                    self.requested.push(to);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn begin(&mut self, now: Instant, to: MemberId, header: Head, raft: &mut Raft, outbox: &mut Outbox) {
+        let meta = SnapshotMeta {
+            index: LogIndex(header.applied.index),
+            term: Term(header.applied.term),
+            conf_state: header.members.conf_state.clone(),
+        };
+        if !raft.begin_snapshot(to, meta) {
+            return self.abort(to, raft);
+        }
+        // Raft has just queued its snapshot message, which must travel with the chunks instead of on its own.
+        let raft_message = loop {
+            let message = raft.poll_message().expect("Raft has queued a snapshot message");
+            if message.to == to && matches!(message.payload, raft::Payload::Snapshot { .. }) {
+                break message;
+            }
+            outbox.send_displaced(message);
+        };
+        self.last_transfer_id += 1;
+        self.transfers.insert(to, OutgoingTransfer::new(now, self.last_transfer_id, raft_message, header));
+    }
+
+    fn abort(&mut self, to: MemberId, raft: &mut Raft) {
+        self.transfers.remove(&to);
+        raft.snapshot_status(to, None);
+    }
+
+    /// Sends at most one chunk per transfer, so that other work is not delayed. Aborts the transfers that
+    /// have timed out, and all of them if this member is no longer the leader.
+    pub fn send_chunks(
+        &mut self,
+        now: Instant,
+        raft: &mut Raft,
+        store: &mut WritableStore,
+        loader: &mut CacheLoader,
+        outbox: &mut Outbox,
+    ) -> Result<(), Fatal> {
+        let (mut failed, mut misses) = (Vec::new(), Vec::new());
+        for (&to, transfer) in &mut self.transfers {
+            if !raft.is_leader() || now >= transfer.acked_at + ACK_TIMEOUT {
+                failed.push(to);
+                continue;
+            }
+            if !transfer.in_flight.is_empty() && now >= transfer.sent_at + RETRY_INTERVAL {
+                transfer.next = transfer.acked;
+                transfer.in_flight.clear();
+            }
+            if !transfer.can_send() {
+                continue;
+            }
+            match transfer.read_chunk(store) {
+                Ok(chunk) => {
+                    transfer.in_flight.push(chunk.at());
+                    transfer.next = chunk.behind();
+                    transfer.sent_at = now;
+                    let body =
+                        TransferBody::Piece { meta: transfer.raft_message.clone(), bytes: chunk.encode() };
+                    outbox.send_snapshot(to.0, transfer.id, body);
+                }
+                Err(miss) => {
+                    transfer.blocked = true;
+                    misses.push(miss);
+                }
+            }
+        }
+        for miss in misses {
+            if !loader.request_load(store, &miss)?.is_loading() {
+                self.on_loaded();
+            }
+        }
+        for to in failed {
+            self.abort(to, raft);
+        }
+        Ok(())
+    }
+
+    /// Handles a follower's acknowledgement of everything before the position `next`.
+    pub fn on_ack(&mut self, now: Instant, from: MemberId, transfer_id: u64, next: Seq, raft: &mut Raft) {
+        let Some(transfer) = self.transfers.get_mut(&from).filter(|transfer| transfer.id == transfer_id)
+        else {
+            return;
+        };
+        if next == Seq(0) {
+            // If the follower never had the header, the next retry sends it again. Otherwise the follower has
+            // lost its data, perhaps because its disk is full. Restarting the same snapshot would hold back
+            // reclaim for as long as that lasts, so abort and let Raft request a newer one.
+            if transfer.acked > next {
+                self.abort(from, raft);
+            }
+            return;
+        }
+        if next >= transfer.acked {
+            // A delayed acknowledgement may have claimed more than the follower now has. Its later
+            // acknowledgements are then lower and do not reset the timer, so the stuck transfer times out.
+            transfer.acked_at = now;
+        }
+        transfer.acked = transfer.acked.max(next);
+        transfer.next = transfer.next.max(next);
+        transfer.in_flight.retain(|start| *start >= transfer.acked);
+        if next > transfer.header.last_seq {
+            let index = LogIndex(transfer.header.applied.index);
+            self.transfers.remove(&from);
+            self.delivered.push(DeliveredSnapshot { to: from, at: now, index });
+            raft.snapshot_status(from, Some(index));
+        }
+    }
+}
+
+impl OutgoingTransfer {
+    fn new(now: Instant, id: u64, raft_message: raft::Message, header: Head) -> OutgoingTransfer {
+        OutgoingTransfer {
+            id,
+            raft_message,
+            header: Box::new(header),
+            last_seq_at_watermark: None,
+            acked: Seq(0),
+            next: Seq(0),
+            in_flight: Vec::new(),
+            sent_at: now,
+            acked_at: now,
+            blocked: false,
+        }
+    }
+
+    fn can_send(&self) -> bool {
+        !self.blocked && self.in_flight.len() < WINDOW_CHUNKS && self.next <= self.header.last_seq
+    }
+
+    /// Builds the chunk that starts at `self.next`, from the records that are live at the header's watermark.
+    ///
+    /// A cache miss is an error only at the first record. A later miss ends the chunk, and recurs for the
+    /// next chunk.
+    fn read_chunk(&mut self, store: &WritableStore) -> Result<Piece, Cold> {
+        if self.next == Seq(0) {
+            return Ok(Piece::Head(self.header.clone()));
+        }
+        let (history, watermark) = (store.history().records(), self.header.floor);
+        let last_seq_at_watermark = match self.last_seq_at_watermark {
+            Some(seq) => seq,
+            None => *self.last_seq_at_watermark.insert(history.last_seq_at(watermark)?),
+        };
+        let (start, last) = (self.next, self.header.last_seq);
+        let (mut bytes, mut end, mut examined) =
+            (Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 8), start, 0);
+        // Copies one run of adjacent records, and returns whether to continue with the next run.
+        let mut copy_run = || -> Result<bool, Cold> {
+            let run = history.run(end)?;
+            let run = run.unwrap_or_else(|| {
+                panic!("the history ends before record {end}, but the snapshot extends to record {last}")
+            });
+            let run_end = run.behind;
+            for record in run.take_while(|record| record.seq() <= last) {
+                if bytes.len() >= CHUNK_BYTES || examined == CHUNK_RECORDS_MAX {
+                    return Ok(false);
+                }
+                examined += 1;
+                if store.is_alive(&record, watermark, last_seq_at_watermark)? {
+                    bytes.extend_from_slice(record.bytes());
+                    bytes.resize(bytes.len().next_multiple_of(ALIGN), 0);
+                }
+                end = Seq(record.seq().0 + 1);
+            }
+            end = run_end.min(Seq(last.0 + 1));
+            Ok(end <= last)
+        };
+        let outcome = loop {
+            match copy_run() {
+                Ok(true) => {}
+                outcome => break outcome,
+            }
+        };
+        match outcome {
+            Err(miss) if end == start => Err(miss),
+            _ => Ok(Piece::Records { at: start, behind: end, bytes: bytes.into() }),
+        }
+    }
+}
+
+/// Builds the header for a snapshot of the published version, which includes the entries up to `applied`.
+fn build_header(store: &WritableStore, mut applied: EntryId, conf: Members) -> Result<Head, Cold> {
+    let view = store.view();
+    let mut rows = Vec::new();
+    let is_omitted = |table: &Table| match table {
+        Table::Lease => seeded::is(Bug::TransferWithoutLeases),
+        Table::Auth => seeded::is(Bug::TransferWithoutUsers),
+        _ => false,
+    };
+    for table in TABLES.into_iter().filter(|table| !is_omitted(table)) {
+        let mut cursor = view.index.rows(table, &[]);
+        while let Some((key, value)) = cursor.next()? {
+            rows.push((table, key.to_vec(), value.to_vec()));
+        }
+    }
+    if seeded::is(Bug::TransferClaimsMore) {
+        applied.index += 1;
+    }
+    Ok(Head {
+        applied,
+        state: store.published().1,
+        floor: store.reclaimed().floor(),
+        last_seq: view.now()?.last,
+        members: conf,
+        rows,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, leader, snapshot_header, snapshot_message};
+
+    const FOLLOWER: MemberId = MemberId(2);
+
+    /// Returns a sender whose transfer 7 holds eight records and the entries up to 1.
+    fn sender(now: Instant) -> SnapshotSender {
+        let transfer = OutgoingTransfer::new(now, 7, snapshot_message(1, 2, 1), snapshot_header(1));
+        SnapshotSender { transfers: [(FOLLOWER, transfer)].into(), ..SnapshotSender::default() }
+    }
+
+    #[test]
+    fn log_is_retained_until_the_follower_has_installed_the_snapshot() {
+        let now = Clock::new().at(0);
+        let mut sender = sender(now);
+        sender.on_ack(now, FOLLOWER, 6, Seq(9), &mut leader());
+        assert_eq!(
+            sender.oldest_revision(),
+            Some(Revision(3)),
+            "the acknowledgement is for another transfer"
+        );
+        sender.on_ack(now, FOLLOWER, 7, Seq(9), &mut leader());
+        assert_eq!(sender.oldest_revision(), None);
+        assert_eq!(sender.retain_log_after(now, |_| Some(LogIndex(0))), Some(LogIndex(1)));
+        assert_eq!(sender.retain_log_after(now, |_| Some(LogIndex(1))), None);
+    }
+
+    #[test]
+    fn transfer_is_aborted_when_the_follower_loses_acknowledged_chunks() {
+        let now = Clock::new().at(0);
+        let mut sender = sender(now);
+        for (next, is_in_progress) in [(0, true), (4, true), (0, false)] {
+            sender.on_ack(now, FOLLOWER, 7, Seq(next), &mut leader());
+            assert_eq!(sender.has_work(), is_in_progress);
+        }
+    }
+}
