@@ -41,7 +41,6 @@ pub mod service;
 // What members say to each other: the handshake, and messages as bytes.
 pub mod peer;
 
-// Entries whose keys are never mistaken for later ones.
-pub mod slab;
+mod slot_key;
 
 pub mod gocompat;

@@ -67,7 +67,7 @@ impl Front {
     /// A connection showed this certificate.
     pub fn introduce(&mut self, conn: ConnId, certificate: &[u8]) {
         if self.config.knows_by_certificate
-            && let Some(connection) = self.conns.entry(conn.0)
+            && let Some(connection) = self.conns.get_mut(conn.0)
         {
             connection.common_name = Some(Names::of(certificate).common);
         }
@@ -147,7 +147,7 @@ impl Front {
         if !auth.enabled {
             return Ok(());
         }
-        let Some(connection) = self.conns.entry(place.conn.0) else { return Ok(()) };
+        let Some(connection) = self.conns.get_mut(place.conn.0) else { return Ok(()) };
         let (is_own, common_name) = (connection.is_own, connection.common_name.as_ref());
         let metadata = connection.server.metadata(place.call);
         let credentials = metadata.map(|metadata| Credentials::of(is_own, common_name, metadata));

@@ -47,9 +47,9 @@ impl Front {
     /// else is ended for the same bytes.
     pub(super) fn end_largest(&mut self) {
         let conns = self.conns.keys().collect::<Vec<_>>();
-        let noted = |front: &mut Front, key| front.conns.entry(key).map_or(0, |conn| conn.noted_bytes);
+        let noted = |front: &mut Front, key| front.conns.get_mut(key).map_or(0, |conn| conn.noted_bytes);
         let Some(key) = conns.into_iter().max_by_key(|key| noted(self, *key)) else { return };
-        let Some(connection) = self.conns.entry(key) else { return };
+        let Some(connection) = self.conns.get_mut(key) else { return };
         self.ledger.note(std::mem::take(&mut connection.noted_bytes), 0);
         connection.server.close(Reason::EnhanceYourCalm, abuse::MEMORY_FULL_ALL.as_bytes());
         self.ledger.ended.push_back(ConnId(key));

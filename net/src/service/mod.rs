@@ -53,6 +53,7 @@ use engine::replica::write_timings::Passage;
 use engine::replica::{CallId, Event, Fatal, ReadStart, Replica};
 use engine::request::{Compact, Write};
 use engine::types::{Member, Revision};
+use slotmap::SlotMap;
 
 use crate::api::auth::Asked;
 use crate::api::encoder::Encoder;
@@ -64,7 +65,7 @@ use crate::concurrency::cancel::Presence;
 use crate::grpc;
 use crate::h2::{self, ConnectionError};
 use crate::jwt::{self, Jwt};
-use crate::slab::{Key, Slab};
+use crate::slot_key::Key;
 use authn::{Credentials, Known};
 pub use forward::Line;
 use forward::Relay;
@@ -233,8 +234,8 @@ struct Connection {
 pub struct Front {
     config: Config,
     /// Boxed: each is taken out whenever something is done with it.
-    conns: Slab<Box<Connection>>,
-    waiting: Slab<Waiting>,
+    conns: SlotMap<Key, Box<Connection>>,
+    waiting: SlotMap<Key, Waiting>,
     /// Reads that go on in the next slices, in turn.
     tasks: VecDeque<Task>,
     /// Messages of requests that wait. Their connections' ledgers know of them, and they go with their calls.
@@ -287,8 +288,8 @@ impl Front {
     pub fn new(config: Config) -> Front {
         Front {
             watches: Watches::new(config.watch),
-            conns: Slab::default(),
-            waiting: Slab::default(),
+            conns: SlotMap::with_key(),
+            waiting: SlotMap::with_key(),
             tasks: VecDeque::new(),
             held: BTreeMap::new(),
             answers: BTreeMap::new(),
@@ -465,7 +466,7 @@ impl Front {
     /// The limit that turned something of the connection's away since this was last asked, by its name in
     /// [`abuse`](crate::h2::abuse).
     pub fn take_limit(&mut self, conn: ConnId) -> Option<&'static str> {
-        self.conns.entry(conn.0)?.server.take_limit()
+        self.conns.get_mut(conn.0)?.server.take_limit()
     }
 
     /// A turn begins: calls answered in it take until now.
@@ -510,7 +511,7 @@ impl Front {
 
     /// Whether the connection takes more input before its output has gone.
     pub fn wants_input(&mut self, conn: ConnId) -> bool {
-        self.conns.entry(conn.0).is_some_and(|connection| connection.server.wants_input())
+        self.conns.get_mut(conn.0).is_some_and(|connection| connection.server.wants_input())
     }
 
     /// The replica has news.
@@ -590,7 +591,7 @@ impl Front {
 
     /// Notes for a call when it went on, and when it was durable.
     fn note_passage(&mut self, place: Place, passage: Passage) {
-        let connection = self.conns.entry(place.conn.0);
+        let connection = self.conns.get_mut(place.conn.0);
         let stages = connection.and_then(|connection| connection.server.stages(place.call));
         // What a long answer finds cold on its way out delays no stage before that.
         if let Some(stages) = stages.filter(|stages| stages.answered.is_none()) {
@@ -679,7 +680,7 @@ impl Front {
     /// The next connection with something to send; it is named once until it is touched again.
     pub fn poll_dirty(&mut self) -> Option<ConnId> {
         let conn = self.dirty.pop()?;
-        if let Some(connection) = self.conns.entry(conn.0) {
+        if let Some(connection) = self.conns.get_mut(conn.0) {
             connection.dirty = false;
         }
         Some(conn)
@@ -699,10 +700,10 @@ impl Front {
         backend: &mut impl Backend,
         room: &mut usize,
     ) -> Result<&[u8], Fatal> {
-        if let Some(mut connection) = self.conns.remove_for(conn.0) {
+        if let Some(mut connection) = self.conns.detach(conn.0) {
             let outcome = self.fill_answers(conn, &mut connection.server, backend, room);
             let is_over = self.ledger.settle(&mut connection);
-            self.conns.restore(conn.0, connection);
+            self.conns.reattach(conn.0, connection);
             outcome?;
             if is_over {
                 self.end_largest();
@@ -711,17 +712,17 @@ impl Front {
                 self.touch(conn);
             }
         }
-        Ok(self.conns.entry(conn.0).map_or(&[], |connection| connection.server.output()))
+        Ok(self.conns.get_mut(conn.0).map_or(&[], |connection| connection.server.output()))
     }
 
     /// Whether there is something to send that is no long answer.
     pub fn has_output(&mut self, conn: ConnId) -> bool {
-        self.conns.entry(conn.0).is_some_and(|connection| !connection.server.output().is_empty())
+        self.conns.get_mut(conn.0).is_some_and(|connection| !connection.server.output().is_empty())
     }
 
     /// The socket took this much.
     pub fn consume_output(&mut self, now: Instant, conn: ConnId, bytes: usize) {
-        if let Some(connection) = self.conns.entry(conn.0) {
+        if let Some(connection) = self.conns.get_mut(conn.0) {
             connection.server.consume_output(now, bytes);
             self.ledger.settle(connection);
         }
@@ -754,7 +755,7 @@ impl Front {
 
     fn shut_down(&mut self, now: Instant, own: bool) {
         for key in self.conns.keys().collect::<Vec<_>>() {
-            if let Some(connection) = self.conns.entry(key).filter(|connection| connection.is_own == own) {
+            if let Some(connection) = self.conns.get_mut(key).filter(|connection| connection.is_own == own) {
                 connection.server.shutdown(now);
                 self.touch(ConnId(key));
             }
@@ -763,23 +764,23 @@ impl Front {
 
     /// Whether the connection may be closed: it was shut down, and nothing is under way on it.
     pub fn is_drained(&mut self, conn: ConnId) -> bool {
-        self.conns.entry(conn.0).is_none_or(|connection| connection.server.is_drained())
+        self.conns.get_mut(conn.0).is_none_or(|connection| connection.server.is_drained())
     }
 
     /// What a connection holds that grows with what its client sends or does not read.
     pub fn waiting_bytes(&mut self, conn: ConnId) -> usize {
-        self.conns.entry(conn.0).map_or(0, |connection| connection.server.waiting_bytes())
+        self.conns.get_mut(conn.0).map_or(0, |connection| connection.server.waiting_bytes())
     }
 
     /// When the connection must hear of time.
     pub fn next_timeout(&mut self, conn: ConnId) -> Option<Instant> {
-        self.conns.entry(conn.0)?.server.next_timeout()
+        self.conns.get_mut(conn.0)?.server.next_timeout()
     }
 
     /// Time has passed for a connection. Errors end it.
     pub fn handle_timeout(&mut self, now: Instant, conn: ConnId) -> Result<(), ConnectionError> {
         self.touch(conn);
-        let Some(connection) = self.conns.entry(conn.0) else { return Ok(()) };
+        let Some(connection) = self.conns.get_mut(conn.0) else { return Ok(()) };
         if !connection.server.handle_timeout(now)? {
             return Ok(());
         }
@@ -813,7 +814,7 @@ impl Front {
     }
 
     fn touch(&mut self, conn: ConnId) {
-        if let Some(connection) = self.conns.entry(conn.0)
+        if let Some(connection) = self.conns.get_mut(conn.0)
             && !std::mem::replace(&mut connection.dirty, true)
         {
             self.dirty.push(conn);
@@ -822,12 +823,12 @@ impl Front {
 
     /// Takes a connection out of its place while it is worked on, so that the rest of the front stays at hand.
     fn take(&mut self, conn: ConnId) -> Option<Box<Connection>> {
-        self.conns.remove_for(conn.0)
+        self.conns.detach(conn.0)
     }
 
     fn put_back(&mut self, conn: ConnId, mut connection: Box<Connection>) {
         let is_over = self.ledger.settle(&mut connection);
-        self.conns.restore(conn.0, connection);
+        self.conns.reattach(conn.0, connection);
         self.touch(conn);
         if is_over {
             self.end_largest();

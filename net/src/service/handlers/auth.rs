@@ -15,7 +15,7 @@ use crate::api::route::Method;
 use crate::jwt::Jwt;
 use crate::service::dispatch::Served;
 use crate::service::{Front, Place, Waiting};
-use crate::slab::Key;
+use crate::slot_key::Key;
 
 const VERIFY_ONLY: &str = "auth: token signing attempted with verify-only key";
 
@@ -175,9 +175,9 @@ impl Front {
 
     /// Whether somebody still waits for it. If not, it need not come back.
     pub fn wants_password(&mut self, work: &PasswordWork) -> bool {
-        let Some(Waiting::Password(place, _)) = self.waiting.entry(work.id) else { return false };
+        let Some(Waiting::Password(place, _)) = self.waiting.get_mut(work.id) else { return false };
         let place = *place;
-        let is_wanted = self.conns.entry(place.conn.0).is_some_and(|conn| conn.server.is_live(place.call));
+        let is_wanted = self.conns.get_mut(place.conn.0).is_some_and(|conn| conn.server.is_live(place.call));
         if !is_wanted {
             self.waiting.remove(work.id);
             self.passwords_waiting -= 1;

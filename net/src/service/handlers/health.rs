@@ -34,7 +34,7 @@ impl Front {
     pub(in crate::service) fn stop_health_watches(&mut self) {
         for key in std::mem::take(&mut self.health_watches) {
             let place = Place::of_key(key);
-            if let Some(connection) = self.conns.entry(place.conn.0) {
+            if let Some(connection) = self.conns.get_mut(place.conn.0) {
                 connection.server.finish(place.call, &Refusal::from(ApiError::Stopped).into());
             }
         }

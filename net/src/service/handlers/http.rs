@@ -9,7 +9,7 @@ impl Front {
     /// The next request of the connection that is no gRPC. Each wants [`Front::answer_page`], or [`Front::begin_page`] and
     /// [`Front::end_page`].
     pub fn poll_page(&mut self, conn: ConnId) -> Option<grpc::Page> {
-        self.conns.entry(conn.0)?.server.poll_page()
+        self.conns.get_mut(conn.0)?.server.poll_page()
     }
 
     /// Answers such a request. `date` is the value of that header.
@@ -29,7 +29,7 @@ impl Front {
 
     /// Begins an answer of unknown length, with the head of `response` and `more` fields.
     pub fn begin_page(&mut self, conn: ConnId, page: grpc::CallId, response: &Response, more: &[Field<'_>]) {
-        let Some(connection) = self.conns.entry(conn.0) else { return };
+        let Some(connection) = self.conns.get_mut(conn.0) else { return };
         let status = response.status.to_string();
         let headers = response.headers.iter().map(|(name, value)| (*name, value.as_bytes()));
         let fields: Vec<Field<'_>> =
@@ -40,7 +40,7 @@ impl Front {
 
     /// Adds to it. How many bytes of the connection's answers wait for its client then; none if nobody wants them any more.
     pub fn push_page(&mut self, conn: ConnId, page: grpc::CallId, body: &[u8]) -> Option<usize> {
-        let server = &mut self.conns.entry(conn.0)?.server;
+        let server = &mut self.conns.get_mut(conn.0)?.server;
         let is_wanted = server.push_page(page, body);
         let waiting = server.queued(page) + server.output().len();
         self.touch(conn);
@@ -49,7 +49,7 @@ impl Front {
 
     /// Ends it.
     pub fn end_page(&mut self, conn: ConnId, page: grpc::CallId) {
-        if let Some(connection) = self.conns.entry(conn.0) {
+        if let Some(connection) = self.conns.get_mut(conn.0) {
             connection.server.end_page(page);
             self.touch(conn);
         }

@@ -17,7 +17,7 @@ use crate::api::route::Method;
 use crate::service::dispatch::Served;
 use crate::service::scan::{Task, Work};
 use crate::service::{Front, Place, Waiting};
-use crate::slab::Key;
+use crate::slot_key::Key;
 
 /// The keys of a lease being listed, in slices.
 #[derive(Debug)]

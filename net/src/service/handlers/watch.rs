@@ -214,7 +214,7 @@ impl Front {
     /// Calls of a connection may have passed their deadline.
     pub(in crate::service) fn close_dead_watches(&mut self, conn: ConnId) {
         let places = self.watches.places_of(conn);
-        let Some(connection) = self.conns.entry(conn.0) else { return };
+        let Some(connection) = self.conns.get_mut(conn.0) else { return };
         for place in places {
             if !connection.server.is_live(place.call) {
                 self.watches.close(place);
@@ -238,7 +238,7 @@ impl Front {
         self.check_leader(now, backend);
         while let Some(stream) = self.watches.core.poll_ready() {
             let place = self.watches.places[&stream];
-            if let Some(connection) = self.conns.entry(place.conn.0) {
+            if let Some(connection) = self.conns.get_mut(place.conn.0) {
                 connection.server.want_writable(place.call);
             }
             self.touch(place.conn);
@@ -268,7 +268,7 @@ impl Front {
         for stream in ends.collect::<Vec<_>>() {
             let place = self.watches.places[&stream];
             self.watches.close(place);
-            if let Some(connection) = self.conns.entry(place.conn.0) {
+            if let Some(connection) = self.conns.get_mut(place.conn.0) {
                 connection.server.finish(place.call, &Refusal::from(error).into());
             }
             self.touch(place.conn);

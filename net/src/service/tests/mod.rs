@@ -243,7 +243,7 @@ fn an_answer_of_any_size_is_streamed_in_bounded_memory() {
         }
         turns += 1;
         let key = node.front.conns.keys().nth(reader).unwrap();
-        let held = node.front.conns.entry(key).unwrap().server.memory_bytes();
+        let held = node.front.conns.get_mut(key).unwrap().server.memory_bytes();
         assert!(held <= 512 << 10, "{held} bytes held");
         assert!(node.front.scratch.capacity() <= 512 << 10);
         assert!(node.front.answers.len() <= 1 && node.front.tasks.len() <= 1);

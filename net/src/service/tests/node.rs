@@ -379,7 +379,7 @@ impl Node {
     pub fn calls_elsewhere(&mut self) -> usize {
         let home = self.home.as_mut().expect("the clients are on another core");
         let ways = home.ways.iter();
-        ways.map(|way| home.front.conns.entry(way.own.0).expect("it is open").server.stream_count()).sum()
+        ways.map(|way| home.front.conns.get_mut(way.own.0).expect("it is open").server.stream_count()).sum()
     }
 
     /// Connections that the clients' core has with the replica's, and how many there were.
