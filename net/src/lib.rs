@@ -50,7 +50,6 @@ pub mod service;
 
 pub mod peer;
 
-// Entries whose keys are never mistaken for later ones.
-pub mod slab;
+mod slot_key;
 
 pub mod gocompat;

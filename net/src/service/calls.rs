@@ -15,7 +15,7 @@ use super::{ConnId, Front};
 use crate::api::auth::Asked;
 use crate::api::route::Method;
 use crate::grpc;
-use crate::slab::Key;
+use crate::slot_key::Key;
 
 /// Identifies a gRPC call among all connections of a dispatcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -72,6 +72,7 @@ use engine::replica::write_timings::Passage;
 use engine::replica::{CallId, Event, Fatal, ReadStart, Replica};
 use engine::request::{Compact, Write};
 use engine::types::Revision;
+use slotmap::SlotMap;
 
 use crate::api::header::Origin;
 use crate::api::route::{self, Kind};
@@ -80,7 +81,7 @@ use crate::concurrency::cancel::Presence;
 use crate::grpc;
 use crate::h2::{self, ConnectionError};
 use crate::jwt::{self, Jwt};
-use crate::slab::{Key, Slab};
+use crate::slot_key::Key;
 use authn::{Credentials, Known};
 use calls::{Place, Waiting, drop_of};
 pub use forward::Line;
@@ -182,9 +183,9 @@ pub struct Front {
     config: Config,
     /// Open connections. They are boxed because each one is moved out of the table while it is being worked
     /// on.
-    conns: Slab<Box<Connection>>,
+    conns: SlotMap<Key, Box<Connection>>,
     /// Calls that wait for the replica or for a password job.
-    waiting: Slab<Waiting>,
+    waiting: SlotMap<Key, Waiting>,
     /// Scans that are ready for their next slice, in round-robin order.
     tasks: VecDeque<Task>,
     /// Messages of requests that are waiting. Each counts against the memory limit of its connection and is
@@ -242,8 +243,8 @@ impl Front {
     pub fn new(config: Config) -> Front {
         Front {
             watches: Watches::new(config.watch),
-            conns: Slab::default(),
-            waiting: Slab::default(),
+            conns: SlotMap::with_key(),
+            waiting: SlotMap::with_key(),
             tasks: VecDeque::new(),
             held: BTreeMap::new(),
             answers: BTreeMap::new(),
@@ -428,7 +429,7 @@ impl Front {
     /// Returns and clears the name of the limit in [`abuse`](crate::h2::abuse) that the connection has
     /// exceeded since the previous call, if any.
     pub fn take_limit(&mut self, conn: ConnId) -> Option<&'static str> {
-        self.conns.entry(conn.0)?.server.take_limit()
+        self.conns.get_mut(conn.0)?.server.take_limit()
     }
 
     /// Marks the start of an event-loop iteration. Calls that complete during the iteration use `now` as
@@ -475,7 +476,7 @@ impl Front {
 
     /// Returns whether the connection accepts more input before its pending output has been sent.
     pub fn wants_input(&mut self, conn: ConnId) -> bool {
-        self.conns.entry(conn.0).is_some_and(|connection| connection.server.wants_input())
+        self.conns.get_mut(conn.0).is_some_and(|connection| connection.server.wants_input())
     }
 
     /// Handles an event from the replica by responding to or resuming the call that was waiting for it.
@@ -562,7 +563,7 @@ impl Front {
     /// Records when a call's write reached the WAL (or its read resumed) and when the write became durable,
     /// for the slow request log.
     fn note_passage(&mut self, place: Place, passage: Passage) {
-        let connection = self.conns.entry(place.conn.0);
+        let connection = self.conns.get_mut(place.conn.0);
         let stages = connection.and_then(|connection| connection.server.stages(place.call));
         // Cache misses of a streamed response also arrive here. They occur after the response has started and
         // must not change the times of earlier stages.
@@ -627,7 +628,7 @@ impl Front {
     /// only after further activity on it.
     pub fn poll_dirty(&mut self) -> Option<ConnId> {
         let conn = self.dirty.pop()?;
-        if let Some(connection) = self.conns.entry(conn.0) {
+        if let Some(connection) = self.conns.get_mut(conn.0) {
             connection.dirty = false;
         }
         Some(conn)
@@ -654,10 +655,10 @@ impl Front {
         backend: &mut impl Backend,
         room: &mut usize,
     ) -> Result<&[u8], Fatal> {
-        if let Some(mut connection) = self.conns.remove_for(conn.0) {
+        if let Some(mut connection) = self.conns.detach(conn.0) {
             let outcome = self.fill_answers(conn, &mut connection.server, backend, room);
             let is_over = self.ledger.settle(&mut connection);
-            self.conns.restore(conn.0, connection);
+            self.conns.reattach(conn.0, connection);
             outcome?;
             if is_over {
                 self.end_largest();
@@ -666,19 +667,19 @@ impl Front {
                 self.touch(conn);
             }
         }
-        Ok(self.conns.entry(conn.0).map_or(&[], |connection| connection.server.output()))
+        Ok(self.conns.get_mut(conn.0).map_or(&[], |connection| connection.server.output()))
     }
 
     /// Returns whether the connection's output buffer holds any bytes. Parts of streamed responses that have
     /// not been encoded yet do not count.
     pub fn has_output(&mut self, conn: ConnId) -> bool {
-        self.conns.entry(conn.0).is_some_and(|connection| !connection.server.output().is_empty())
+        self.conns.get_mut(conn.0).is_some_and(|connection| !connection.server.output().is_empty())
     }
 
     /// Discards the first `bytes` bytes of the connection's output after they have been written to the
     /// socket.
     pub fn consume_output(&mut self, now: Instant, conn: ConnId, bytes: usize) {
-        if let Some(connection) = self.conns.entry(conn.0) {
+        if let Some(connection) = self.conns.get_mut(conn.0) {
             connection.server.consume_output(now, bytes);
             self.ledger.settle(connection);
         }
@@ -712,7 +713,7 @@ impl Front {
 
     fn shut_down(&mut self, now: Instant, own: bool) {
         for key in self.conns.keys().collect::<Vec<_>>() {
-            if let Some(connection) = self.conns.entry(key).filter(|connection| connection.is_own == own) {
+            if let Some(connection) = self.conns.get_mut(key).filter(|connection| connection.is_own == own) {
                 connection.server.shutdown(now);
                 self.touch(ConnId(key));
             }
@@ -722,18 +723,18 @@ impl Front {
     /// Returns whether the connection can be closed: it has been shut down and has no calls in progress. Also
     /// returns `true` for an unknown connection.
     pub fn is_drained(&mut self, conn: ConnId) -> bool {
-        self.conns.entry(conn.0).is_none_or(|connection| connection.server.is_drained())
+        self.conns.get_mut(conn.0).is_none_or(|connection| connection.server.is_drained())
     }
 
     /// Returns the bytes that the connection holds because of its client, such as partial requests and unread
     /// responses.
     pub fn waiting_bytes(&mut self, conn: ConnId) -> usize {
-        self.conns.entry(conn.0).map_or(0, |connection| connection.server.waiting_bytes())
+        self.conns.get_mut(conn.0).map_or(0, |connection| connection.server.waiting_bytes())
     }
 
     /// Returns the time at which [`Dispatcher::handle_timeout`] must next be called for the connection.
     pub fn next_timeout(&mut self, conn: ConnId) -> Option<Instant> {
-        self.conns.entry(conn.0)?.server.next_timeout()
+        self.conns.get_mut(conn.0)?.server.next_timeout()
     }
 
     /// Runs the connection's timers and cancels the calls whose deadline has passed.
@@ -743,7 +744,7 @@ impl Front {
     /// Returns [`ConnectionError`] if the connection itself has timed out. The caller must close it.
     pub fn handle_timeout(&mut self, now: Instant, conn: ConnId) -> Result<(), ConnectionError> {
         self.touch(conn);
-        let Some(connection) = self.conns.entry(conn.0) else { return Ok(()) };
+        let Some(connection) = self.conns.get_mut(conn.0) else { return Ok(()) };
         if !connection.server.handle_timeout(now)? {
             return Ok(());
         }
@@ -777,7 +778,7 @@ impl Front {
     }
 
     fn touch(&mut self, conn: ConnId) {
-        if let Some(connection) = self.conns.entry(conn.0)
+        if let Some(connection) = self.conns.get_mut(conn.0)
             && !std::mem::replace(&mut connection.dirty, true)
         {
             self.dirty.push(conn);
@@ -787,13 +788,13 @@ impl Front {
     /// Moves a connection out of the table, so that it and the dispatcher can both be borrowed mutably. The
     /// caller must return it with [`Dispatcher::restore_connection`].
     fn take(&mut self, conn: ConnId) -> Option<Box<Connection>> {
-        self.conns.remove_for(conn.0)
+        self.conns.detach(conn.0)
     }
 
     /// Returns a connection to the table, marks it dirty, and enforces the memory limit.
     fn put_back(&mut self, conn: ConnId, mut connection: Box<Connection>) {
         let is_over = self.ledger.settle(&mut connection);
-        self.conns.restore(conn.0, connection);
+        self.conns.reattach(conn.0, connection);
         self.touch(conn);
         if is_over {
             self.end_largest();

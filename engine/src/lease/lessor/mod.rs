@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 pub use checkpoint::NOTE_INTERVAL;
 
 use super::record::Lease;
-use crate::replica::CallId;
+use crate::replica::Caller;
 use crate::replica::message::LeaseTimes;
 use crate::request::LeaseCheckpoint;
 use crate::seeded::{self, Bug};
@@ -145,9 +145,9 @@ pub struct Lessor {
     primary: bool,
     notes: Notes,
     /// Renewals that wait until a lease is revoked or its checkpoint is cleared.
-    waiting: BTreeMap<LeaseId, Vec<CallId>>,
+    waiting: BTreeMap<LeaseId, Vec<Caller>>,
     /// Renewals that wait for [`Lessor::promote`], with their deadlines, oldest first.
-    waiting_for_primary: VecDeque<(Instant, CallId)>,
+    waiting_for_primary: VecDeque<(Instant, Caller)>,
     stats: Stats,
 }
 
@@ -202,7 +202,7 @@ impl Lessor {
     /// # Panics
     ///
     /// Panics if the lease does not exist.
-    pub fn on_revoked(&mut self, id: LeaseId) -> Vec<CallId> {
+    pub fn on_revoked(&mut self, id: LeaseId) -> Vec<Caller> {
         let timer = self.leases.remove(&id).unwrap_or_else(|| panic!("lease {} was revoked twice", id.0));
         if let Some(look) = timer.look {
             self.looks.remove(&(look, id));
@@ -219,7 +219,7 @@ impl Lessor {
         &mut self,
         now: Instant,
         LeaseCheckpoint { id, remaining }: LeaseCheckpoint,
-    ) -> Vec<CallId> {
+    ) -> Vec<Caller> {
         let Some(timer) = self.leases.get_mut(&id) else { return Vec::new() };
         timer.remaining = remaining;
         if remaining > 0 || !self.primary {
@@ -240,7 +240,7 @@ impl Lessor {
     /// # Panics
     ///
     /// Panics if the lessor is already primary.
-    pub fn promote(&mut self, now: Instant, extend: Duration) -> Vec<CallId> {
+    pub fn promote(&mut self, now: Instant, extend: Duration) -> Vec<Caller> {
         assert!(!self.primary, "the lessor is already primary");
         self.primary = true;
         let mut lefts: Vec<(Duration, LeaseId)> =
@@ -260,7 +260,7 @@ impl Lessor {
     ///
     /// Returns the renewals that were waiting for a revocation or a cleared checkpoint. They must be retried,
     /// because the next leader may have extended their leases.
-    pub fn demote(&mut self) -> Vec<CallId> {
+    pub fn demote(&mut self) -> Vec<Caller> {
         self.primary = false;
         self.forget_notes();
         self.looks.clear();
@@ -298,18 +298,18 @@ impl Lessor {
 
     /// Registers `call` to be returned by [`Lessor::promote`], or by [`Lessor::poll_overdue`] after
     /// `deadline`.
-    pub fn wait_for_primary(&mut self, call: CallId, deadline: Instant) {
+    pub fn wait_for_primary(&mut self, call: Caller, deadline: Instant) {
         self.waiting_for_primary.push_back((deadline, call));
     }
 
     /// Registers `call` to be returned by [`Lessor::on_revoked`] when lease `id` is revoked.
-    pub fn wait_for_revoke(&mut self, id: LeaseId, call: CallId) {
+    pub fn wait_for_revoke(&mut self, id: LeaseId, call: Caller) {
         self.waiting.entry(id).or_default().push(call);
     }
 
     /// Registers `call` to be returned by [`Lessor::on_checkpoint`] when the checkpoint of lease `id` is
     /// cleared. The first waiting call queues the request to clear it.
-    pub fn wait_for_clear(&mut self, id: LeaseId, call: CallId) {
+    pub fn wait_for_clear(&mut self, id: LeaseId, call: Caller) {
         let waiting = self.waiting.entry(id).or_default();
         waiting.push(call);
         if waiting.len() == 1 {
@@ -318,7 +318,7 @@ impl Lessor {
     }
 
     /// Returns the next renewal whose deadline passed while it waited for the promotion.
-    pub fn poll_overdue(&mut self, now: Instant) -> Option<CallId> {
+    pub fn poll_overdue(&mut self, now: Instant) -> Option<Caller> {
         let (_, call) = self.waiting_for_primary.pop_front_if(|(deadline, _)| *deadline <= now)?;
         Some(call)
     }

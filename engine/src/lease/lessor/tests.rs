@@ -1,6 +1,7 @@
 //! Tests of the lessor with a simulated clock.
 
 use super::*;
+use crate::replica::CallId;
 
 const RETRY: Duration = Duration::from_secs(7);
 const EXTEND: Duration = Duration::from_secs(1);
@@ -93,8 +94,8 @@ fn expired_lease_cannot_be_renewed() {
     world.grant(0, 1, 2);
     assert_eq!(world.renew(1999, 2), Renewal::Gone);
     assert_eq!(world.renew(2000, 1), Renewal::Later(Later::Revoked));
-    world.lessor.wait_for_revoke(LeaseId(1), CallId(9));
-    assert_eq!(world.lessor.on_revoked(LeaseId(1)), [CallId(9)]);
+    world.lessor.wait_for_revoke(LeaseId(1), Caller::Client(CallId(9)));
+    assert_eq!(world.lessor.on_revoked(LeaseId(1)), [Caller::Client(CallId(9))]);
     assert_eq!(world.renew(2000, 1), Renewal::Gone);
 }
 
@@ -186,15 +187,15 @@ fn new_leader_restarts_and_extends_all_ttls() {
         Some(600),
         "a non-primary reports the full TTL"
     );
-    world.lessor.wait_for_primary(CallId(8), world.at(1600));
-    world.lessor.wait_for_primary(CallId(9), world.at(1700));
-    assert_eq!(world.lessor.poll_overdue(world.at(1650)), Some(CallId(8)));
+    world.lessor.wait_for_primary(Caller::Client(CallId(8)), world.at(1600));
+    world.lessor.wait_for_primary(Caller::Client(CallId(9)), world.at(1700));
+    assert_eq!(world.lessor.poll_overdue(world.at(1650)), Some(Caller::Client(CallId(8))));
     assert_eq!(world.lessor.poll_overdue(world.at(1650)), None);
     let now = world.at(2000);
-    assert_eq!(world.lessor.promote(now, EXTEND), [CallId(9)]);
+    assert_eq!(world.lessor.promote(now, EXTEND), [Caller::Client(CallId(9))]);
     assert_eq!(world.lessor.by_due(), [2, 3, 1].map(LeaseId));
     assert_eq!(world.renew(2000, 2), Renewal::Later(Later::Cleared));
-    world.lessor.wait_for_clear(LeaseId(2), CallId(7));
+    world.lessor.wait_for_clear(LeaseId(2), Caller::Client(CallId(7)));
     assert_eq!(world.note(2000), (vec![(2, 0)], 1));
     assert_eq!(world.renew(2000, 2), Renewal::Renewed(600));
     assert_eq!(world.expire_until(20_000), [(8000, 3), (13_000, 1)]);
@@ -234,8 +235,8 @@ fn long_leases_are_checkpointed_and_renewal_clears_the_checkpoint() {
     assert_eq!(world.note(99_999), (vec![], 0));
     assert_eq!(world.note(100_001), (vec![(2, 150)], 0), "a lease shorter than the interval is skipped");
     assert_eq!(world.renew(150_000, 2), Renewal::Later(Later::Cleared));
-    world.lessor.wait_for_clear(LeaseId(2), CallId(5));
-    world.lessor.wait_for_clear(LeaseId(2), CallId(6));
+    world.lessor.wait_for_clear(LeaseId(2), Caller::Client(CallId(5)));
+    world.lessor.wait_for_clear(LeaseId(2), Caller::Client(CallId(6)));
     assert!(world.lessor.has_notes());
     assert_eq!(world.note(150_000), (vec![(2, 0)], 2));
     assert_eq!(world.renew(150_000, 2), Renewal::Renewed(250));
@@ -253,7 +254,7 @@ fn renewal_waits_for_an_in_flight_checkpoint() {
     // If the lease were renewed now and the checkpoint applied afterwards, the next leader would expire it
     // 100 seconds early.
     assert_eq!(world.renew(100_000, 1), Renewal::Later(Later::Cleared));
-    world.lessor.wait_for_clear(LeaseId(1), CallId(5));
+    world.lessor.wait_for_clear(LeaseId(1), Caller::Client(CallId(5)));
     assert_eq!(world.lessor.poll_notes(world.at(100_000)), [], "one batch at a time");
     // The proposal failed, but it may still reach the log, so the checkpoint must be cleared anyway.
     world.lessor.on_notes_answered(false);
@@ -269,9 +270,9 @@ fn demotion_releases_waiting_renewals() {
     let start = world.start;
     world.lessor.promote(start, EXTEND);
     world.grant(0, 2, 2);
-    world.lessor.wait_for_clear(LeaseId(1), CallId(5));
+    world.lessor.wait_for_clear(LeaseId(1), Caller::Client(CallId(5)));
     assert_eq!(world.renew(2000, 2), Renewal::Later(Later::Revoked));
-    world.lessor.wait_for_revoke(LeaseId(2), CallId(6));
-    assert_eq!(world.lessor.demote(), [CallId(5), CallId(6)]);
+    world.lessor.wait_for_revoke(LeaseId(2), Caller::Client(CallId(6)));
+    assert_eq!(world.lessor.demote(), [Caller::Client(CallId(5)), Caller::Client(CallId(6))]);
     assert_eq!(world.lessor.poll_notes(world.at(900_000)), []);
 }

@@ -20,7 +20,7 @@ use crate::api::route::Method;
 use crate::jwt::Jwt;
 use crate::service::dispatch::Served;
 use crate::service::{Front, Place, Waiting};
-use crate::slab::Key;
+use crate::slot_key::Key;
 
 const VERIFY_ONLY: &str = "auth: token signing attempted with verify-only key";
 
@@ -196,9 +196,9 @@ impl Front {
     /// Returns whether the call that queued `job` is still open. If it is not, the job is forgotten, and the
     /// caller should drop it without running it.
     pub fn wants_password(&mut self, work: &PasswordWork) -> bool {
-        let Some(Waiting::Password(place, _)) = self.waiting.entry(work.id) else { return false };
+        let Some(Waiting::Password(place, _)) = self.waiting.get_mut(work.id) else { return false };
         let place = *place;
-        let is_wanted = self.conns.entry(place.conn.0).is_some_and(|conn| conn.server.is_live(place.call));
+        let is_wanted = self.conns.get_mut(place.conn.0).is_some_and(|conn| conn.server.is_live(place.call));
         if !is_wanted {
             self.waiting.remove(work.id);
             self.passwords_waiting -= 1;

@@ -13,7 +13,7 @@ impl Front {
     /// The caller must respond to each request, either with [`Dispatcher::send_http_response`], or with
     /// [`Dispatcher::begin_http_response`] followed by [`Dispatcher::end_http_response`].
     pub fn poll_page(&mut self, conn: ConnId) -> Option<grpc::Page> {
-        self.conns.entry(conn.0)?.server.poll_page()
+        self.conns.get_mut(conn.0)?.server.poll_page()
     }
 
     /// Sends a complete response to an HTTP request. `date` is the value of the `date` header.
@@ -34,7 +34,7 @@ impl Front {
     /// Starts a response by sending the status and headers of `response`, followed by `extra_headers`. The
     /// body of `response` is not sent.
     pub fn begin_page(&mut self, conn: ConnId, page: grpc::CallId, response: &Response, more: &[Field<'_>]) {
-        let Some(connection) = self.conns.entry(conn.0) else { return };
+        let Some(connection) = self.conns.get_mut(conn.0) else { return };
         let status = response.status.to_string();
         let headers = response.headers.iter().map(|(name, value)| (*name, value.as_bytes()));
         let fields: Vec<Field<'_>> =
@@ -46,7 +46,7 @@ impl Front {
     /// Appends to the body of a response. Returns the number of bytes that are now waiting for the client to
     /// read them, or `None` if the request was cancelled or the connection is closed.
     pub fn push_page(&mut self, conn: ConnId, page: grpc::CallId, body: &[u8]) -> Option<usize> {
-        let server = &mut self.conns.entry(conn.0)?.server;
+        let server = &mut self.conns.get_mut(conn.0)?.server;
         let is_wanted = server.push_page(page, body);
         let waiting = server.queued(page) + server.output().len();
         self.touch(conn);
@@ -55,7 +55,7 @@ impl Front {
 
     /// Ends a response that was started with [`Dispatcher::begin_http_response`].
     pub fn end_page(&mut self, conn: ConnId, page: grpc::CallId) {
-        if let Some(connection) = self.conns.entry(conn.0) {
+        if let Some(connection) = self.conns.get_mut(conn.0) {
             connection.server.end_page(page);
             self.touch(conn);
         }

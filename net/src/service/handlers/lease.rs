@@ -20,7 +20,7 @@ use crate::api::route::Method;
 use crate::service::dispatch::Served;
 use crate::service::scan::{Task, Work};
 use crate::service::{Front, Place, Waiting};
-use crate::slab::Key;
+use crate::slot_key::Key;
 
 /// A `LeaseTimeToLive` response in preparation, whose attached keys are collected by a scan.
 #[derive(Debug)]

@@ -242,7 +242,7 @@ fn large_response_is_streamed_in_bounded_memory() {
         }
         turns += 1;
         let key = node.dispatcher.conns.keys().nth(reader).unwrap();
-        let held = node.dispatcher.conns.entry(key).unwrap().server.memory_bytes();
+        let held = node.dispatcher.conns.get_mut(key).unwrap().server.memory_bytes();
         assert!(held <= 512 << 10, "{held} bytes held");
         assert!(node.dispatcher.scratch.capacity() <= 512 << 10);
         assert!(node.dispatcher.answers.len() <= 1 && node.dispatcher.tasks.len() <= 1);
