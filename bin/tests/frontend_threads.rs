@@ -1,5 +1,7 @@
-//! A server whose clients have cores of their own, as a process: what `net/src/front/tests/elsewhere.rs` shows without
-//! threads and sockets, once with them.
+//! Tests a real server process that runs frontend threads.
+//!
+//! The service layer's unit tests cover forwarding without threads or sockets. These tests check it once with
+//! both.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -23,7 +25,7 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// Starts it, and waits until it says where it listens.
+    /// Starts a server with two frontend threads, and waits until it logs its client address.
     fn start() -> Server {
         let dir = tempfile::tempdir().unwrap();
         let mut process = Command::new(KONTIKI)
@@ -36,69 +38,71 @@ impl Server {
             .unwrap();
         let mut lines = BufReader::new(process.stderr.take().unwrap()).lines();
         let address = loop {
-            let line = lines.next().expect("the server ended before it served").unwrap();
+            let line = lines.next().expect("the server exited before it started serving").unwrap();
             if line.contains("serving client traffic")
                 && let Some((_, address)) = line.split_once(r#""address":""#)
             {
                 break address.trim_end_matches(['"', '}']).to_owned();
             }
         };
-        // Somebody must go on reading.
+        // Keep reading the log, so that the pipe does not fill up.
         std::thread::spawn(move || lines.for_each(drop));
         Server { process, address, _dir: dir }
     }
 
-    /// Has clients ask, on several connections at once; what was said of it.
-    fn bench(&self, what: &str) -> String {
+    /// Runs `kontiki bench` with `workload` on eight connections, and returns its output.
+    fn bench(&self, workload: &str) -> String {
         let run = Command::new(KONTIKI)
-            .args(["bench", what, "--endpoint", &self.address, "--keys", "100", "--seconds", "1"])
+            .args(["bench", workload, "--endpoint", &self.address, "--keys", "100", "--seconds", "1"])
             .args(["--connections", "8", "--clients", "3"])
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&run.stdout).into_owned() + &String::from_utf8_lossy(&run.stderr);
-        assert!(run.status.success(), "{said}");
-        said
+        let output =
+            String::from_utf8_lossy(&run.stdout).into_owned() + &String::from_utf8_lossy(&run.stderr);
+        assert!(run.status.success(), "{output}");
+        output
     }
 
-    fn page(&self, path: &str) -> String {
+    fn http_get(&self, path: &str) -> String {
         let mut connection = TcpStream::connect(&self.address).unwrap();
         write!(connection, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
-        let mut page = String::new();
-        connection.read_to_string(&mut page).unwrap();
-        page
+        let mut response = String::new();
+        connection.read_to_string(&mut response).unwrap();
+        response
     }
 }
 
 #[test]
-fn clients_on_other_cores_are_served_like_all() {
+fn frontend_threads_serve_writes_reads_health_and_metrics() {
     let mut server = Server::start();
     assert!(server.bench("put").contains("requests a second"));
     assert!(server.bench("get").contains("requests a second"));
     assert!(
-        server.page("/health").ends_with(r#"{"health":"true","reason":""}"#),
+        server.http_get("/health").ends_with(r#"{"health":"true","reason":""}"#),
         "{}",
-        server.page("/health")
+        server.http_get("/health")
     );
-    // Numbers of other cores come a little later.
+    // Frontend threads add their counts to the metrics with a short delay. The deadline only keeps a failing
+    // test from hanging.
     let counted = |name: &str| {
-        let page = server.page("/metrics");
-        let line = page.lines().find(|line| line.starts_with(name)).map(str::to_owned);
+        let body = server.http_get("/metrics");
+        let line = body.lines().find(|line| line.starts_with(name)).map(str::to_owned);
         line.and_then(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).unwrap_or(0.0)
     };
     let reads = || counted("etcd_mvcc_range_total") > 0.0;
     let writes = || counted("etcd_mvcc_put_total") > 0.0;
-    let begun = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     while !(reads() && writes()) {
-        assert!(begun.elapsed() < std::time::Duration::from_secs(10), "{}", server.page("/metrics"));
+        assert!(started_at.elapsed() < std::time::Duration::from_secs(10), "{}", server.http_get("/metrics"));
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
     kill_process(Pid::from_child(&server.process), Signal::TERM).unwrap();
     assert_eq!(server.process.wait().unwrap().signal(), Some(15));
 }
 
-/// Clients that came one after the other were all served by one of the cores.
+/// Regression test: connections that arrived one after another were all accepted by the same thread.
 #[test]
-fn connections_are_spread_over_the_cores() {
+fn connections_are_spread_over_the_frontend_threads() {
     let server = Server::start();
     server.bench("get");
     server.bench("get");

@@ -1,43 +1,58 @@
-//! The server process around the engine: what it is told, where its data lies, how it starts and ends.
+//! The Kontiki server: everything that owns a thread, a socket, a file or a clock.
 //!
-//! A library beside the program, so that tests and benches can start a member without a process. The modules
-//! stand in the order a start uses them; none of them is on the path of a request.
+//! The `raft`, `engine` and `net` crates are state machines that do no I/O. This crate feeds them network
+//! input, disk completions and the time, and carries out the work that they return. [`run`] starts a member
+//! from a [`Config`]. [`DataDir`] gives the offline tools access to a data directory.
+//!
+//! One *replica thread* runs Raft, the WAL and apply. On larger hosts, additional *frontend threads* accept
+//! client connections, serve reads and watches, and forward all other requests to the replica thread
+//! (`docs/internals/threading.md`).
+//!
+//! A module uses only modules in later rows of this table. `cargo xtask tidy` rejects import cycles.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | [`lifecycle`] | startup, shutdown and signals |
+//! | `threads` | the event loops of the replica thread and the frontend threads |
+//! | `http` | health checks, `/metrics` and the JSON gateway |
+//! | `tasks` | components that run beside the replica's event loop, such as automatic compaction |
+//! | `conn`, `transport`, `disk_io` | client connections, peer connections and disk operations |
+//! | `context` | the state that all tasks of one thread share |
+//! | [`bootstrap`], [`datadir`], [`tls`], [`config`] | cluster bootstrap, the data directory, TLS and flags |
+//! | `runtime`, [`telemetry`], [`version`] | the I/O backends, logs and metrics, and version numbers |
+//!
+//! # Example
+//!
+//! The logger can be used without starting a member:
+//!
+//! ```
+//! use server::telemetry::logging::{Logger, Options, Output};
+//!
+//! let file = tempfile::NamedTempFile::new()?;
+//! let outputs = vec![Output::File(file.path().to_owned())];
+//! let log = Logger::open(&Options { outputs, ..Options::default() })?;
+//! log.info("starting etcd server", &[("name", &"infra1")]);
+//! log.flush();
+//! assert!(std::fs::read_to_string(file.path())?.contains(r#""name":"infra1""#));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
-// Which etcd we stand in for.
+pub mod bootstrap;
+pub mod config;
+mod conn;
+mod context;
+pub mod datadir;
+mod disk_io;
+mod http;
+pub mod lifecycle;
+mod runtime;
+mod tasks;
+pub mod telemetry;
+mod threads;
+pub mod tls;
+mod transport;
 pub mod version;
 
-// Raw values, to a valid configuration.
-pub mod config;
-
-// A fresh member's identity, and the checks of its cluster.
-pub mod bootstrap;
-
-// The data directory and who owns it.
-pub mod datadir;
-
-// Log files and all other files.
-pub mod disk_io;
-
-// The executor that runs all this.
-pub mod runtime;
-
-// TLS on its sockets.
-pub mod tls;
-
-// One client connection.
-pub mod conn;
-
-// Connections between members.
-pub mod transport;
-
-// What HTTP checks ask of the state core.
-mod http;
-
-// From a configuration to the end of the process.
-pub mod lifecycle;
-
-pub mod threads;
-
-pub mod tasks;
-
-pub mod telemetry;
+pub use config::Config;
+pub use datadir::DataDir;
+pub use lifecycle::run;

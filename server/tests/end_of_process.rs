@@ -1,6 +1,7 @@
-//! How a process ends, on a signal and on a fatal line, seen from its parent.
+//! Tests how the process exits after a signal or a fatal log message, as its parent sees it.
 //!
-//! The child is this test program again, told by a variable what to do.
+//! Each test runs this test binary again as a child process. An environment variable selects the child's
+//! behaviour.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
@@ -13,8 +14,14 @@ use server::telemetry::logging::{Logger, Options};
 
 const ROLE: &str = "KONTIKI_TEST_ROLE";
 
-/// In the child: logs a fatal line, or waits for a signal and then ends by it or hangs. In the parent's run
-/// of all tests: nothing.
+/// The entry point of the child process. It does nothing in a normal test run.
+///
+/// | role | behaviour |
+/// |---|---|
+/// | `fatal` | logs 100 messages and then a fatal one |
+/// | `starting` | waits for a signal without enabling graceful shutdown |
+/// | `exits` | waits for a signal and then terminates with it |
+/// | `hangs` | waits for a signal and then sleeps forever |
 #[test]
 fn child() {
     let Ok(role) = std::env::var(ROLE) else { return };
@@ -24,21 +31,21 @@ fn child() {
         log.fatal("discovery failed", &[("error", &"no")]);
     }
     let signals = Signals::install().unwrap();
-    if role != "starts" {
-        signals.heed();
+    if role != "starting" {
+        signals.enable_graceful_shutdown();
     }
     println!("\nready");
     let signal = signals.wait().unwrap();
     println!("\ncaught");
     match role.as_str() {
-        "ends" => signal.end_process(),
+        "exits" => signal.terminate_process(),
         _ => loop {
             std::thread::sleep(Duration::from_secs(60));
         },
     }
 }
 
-struct Running {
+struct ChildProcess {
     child: Child,
     lines: BufReader<std::process::ChildStdout>,
 }
@@ -49,23 +56,23 @@ fn child_as(role: &str) -> Command {
     command
 }
 
-impl Running {
-    fn start(role: &str) -> Running {
+impl ChildProcess {
+    fn start(role: &str) -> ChildProcess {
         let mut child = child_as(role).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap());
-        let mut running = Running { child, lines };
-        running.await_line("ready");
-        running
+        let mut process = ChildProcess { child, lines };
+        process.await_line("ready");
+        process
     }
 
-    fn await_line(&mut self, wanted: &str) {
+    fn await_line(&mut self, expected: &str) {
         let mut line = String::new();
-        while line.trim() != wanted {
+        while line.trim() != expected {
             line.clear();
             assert_ne!(
                 self.lines.read_line(&mut line).unwrap(),
                 0,
-                "the child ended before it said {wanted}"
+                "the child exited before it printed {expected}"
             );
         }
     }
@@ -74,39 +81,39 @@ impl Running {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    fn end(mut self) -> ExitStatus {
+    fn wait(mut self) -> ExitStatus {
         self.child.wait().unwrap()
     }
 }
 
 #[test]
-fn the_end_is_by_the_same_signal() {
+fn process_terminates_with_the_signal_that_it_received() {
     for (signal, number) in [(Signal::TERM, 15), (Signal::INT, 2)] {
-        let running = Running::start("ends");
-        running.signal(signal);
-        assert_eq!(running.end().signal(), Some(number));
+        let process = ChildProcess::start("exits");
+        process.signal(signal);
+        assert_eq!(process.wait().signal(), Some(number));
     }
 }
 
-/// A first start that waits for other members does not look for signals.
+/// This is the case while a new member is waiting for its peers during bootstrap.
 #[test]
-fn a_signal_that_nobody_heeds_yet_ends_at_once() {
-    let running = Running::start("starts");
-    running.signal(Signal::TERM);
-    assert_eq!(running.end().signal(), Some(15));
+fn signal_before_graceful_shutdown_is_enabled_terminates_immediately() {
+    let process = ChildProcess::start("starting");
+    process.signal(Signal::TERM);
+    assert_eq!(process.wait().signal(), Some(15));
 }
 
 #[test]
-fn a_second_signal_ends_at_once() {
-    let mut running = Running::start("hangs");
-    running.signal(Signal::TERM);
-    running.await_line("caught");
-    running.signal(Signal::INT);
-    assert_eq!(running.end().signal(), Some(2));
+fn second_signal_terminates_immediately() {
+    let mut process = ChildProcess::start("hangs");
+    process.signal(Signal::TERM);
+    process.await_line("caught");
+    process.signal(Signal::INT);
+    assert_eq!(process.wait().signal(), Some(2));
 }
 
 #[test]
-fn a_fatal_line_is_out_before_the_end() {
+fn fatal_message_is_written_before_the_process_exits() {
     let output = child_as("fatal").output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     let stderr = String::from_utf8(output.stderr).unwrap();

@@ -1,7 +1,8 @@
-//! Which of the cores for clients take the next connection: those that have the fewest.
+//! Spreads new connections evenly over the frontend threads.
 //!
-//! All listen at the same sockets, and of those that wait there the kernel wakes the same one again and again. So a core that is
-//! ahead stays away, unless those behind it have stalled.
+//! All frontend threads accept on the same listening sockets, and the kernel tends to wake the same thread
+//! every time. A thread therefore stops accepting while it has noticeably more connections than another one.
+//! Stalled threads are left out of the comparison, so that they cannot block new connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,87 +10,96 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-/// One core's part.
+/// One frontend thread's handle to the load figures of all frontend threads.
 #[derive(Debug)]
-pub struct Rota {
-    seats: Arc<[Seat]>,
+pub(crate) struct AcceptBalancer {
+    loads: Arc<[ThreadLoad]>,
+    /// The index of this thread in `loads`.
     own: usize,
-    begun: Instant,
+    epoch: Instant,
 }
 
-/// What a core has said of itself. Relaxed: the bell orders it, and each core looks again with its clock.
+/// The load that one thread last reported. Relaxed ordering is enough: `changed` orders the accesses that
+/// matter, and every thread checks again on each timer tick.
 #[derive(Debug, Default)]
-struct Seat {
+struct ThreadLoad {
     connections: AtomicU64,
-    /// Until when that counts, in milliseconds since the beginning.
-    until_ms: AtomicU64,
-    bell: Notify,
+    /// The time at which the report becomes stale, in milliseconds since [`AcceptBalancer::epoch`].
+    valid_until_ms: AtomicU64,
+    changed: Notify,
 }
 
-impl Rota {
-    /// The parts of `count` cores.
-    pub fn of(count: usize, begun: Instant) -> impl Iterator<Item = Rota> {
-        let seats: Arc<[Seat]> = (0..count).map(|_| Seat::default()).collect();
-        (0..count).map(move |own| Rota { seats: Arc::clone(&seats), own, begun })
+impl AcceptBalancer {
+    /// Creates the handles for `count` threads. `epoch` must not be later than any time passed to them.
+    pub fn for_threads(count: usize, epoch: Instant) -> impl Iterator<Item = AcceptBalancer> {
+        let loads: Arc<[ThreadLoad]> = (0..count).map(|_| ThreadLoad::default()).collect();
+        (0..count).map(move |own| AcceptBalancer { loads: Arc::clone(&loads), own, epoch })
     }
 
-    /// This core runs, and has so many `connections`. To be said with each new one, and with each turn of its clock.
+    /// Reports that this thread is running and has `connections` open connections. Call this before each
+    /// accept and on every timer tick.
     pub fn report(&self, now: Instant, connections: u64) {
-        let own = &self.seats[self.own];
-        own.until_ms.store(self.ms(now + STALLED_AFTER), Ordering::Relaxed);
+        let own = &self.loads[self.own];
+        own.valid_until_ms.store(self.millis_since_epoch(now + STALLED_AFTER), Ordering::Relaxed);
         if own.connections.swap(connections, Ordering::Relaxed) == connections {
-            own.bell.notify_waiters();
+            own.changed.notify_waiters();
         } else {
-            self.seats.iter().for_each(|seat| seat.bell.notify_waiters());
+            self.loads.iter().for_each(|load| load.changed.notify_waiters());
         }
     }
 
-    /// Waits until this core is not ahead.
+    /// Waits until this thread may accept another connection.
     pub async fn wait(&self) {
         loop {
-            let news = self.seats[self.own].bell.notified();
+            let notified = self.loads[self.own].changed.notified();
             if !self.is_ahead(Instant::now()) {
                 return;
             }
-            news.await;
+            notified.await;
         }
     }
 
     fn is_ahead(&self, now: Instant) -> bool {
-        let connections = |seat: &Seat| seat.connections.load(Ordering::Relaxed);
-        let running = self.seats.iter().filter(|seat| seat.until_ms.load(Ordering::Relaxed) > self.ms(now));
-        running.map(connections).any(|other| connections(&self.seats[self.own]) > other + other / LEAD_PART)
+        let connections = |load: &ThreadLoad| load.connections.load(Ordering::Relaxed);
+        let running = self
+            .loads
+            .iter()
+            .filter(|load| load.valid_until_ms.load(Ordering::Relaxed) > self.millis_since_epoch(now));
+        running
+            .map(connections)
+            .any(|other| connections(&self.loads[self.own]) > other + other / SLACK_DIVISOR)
     }
 
-    fn ms(&self, time: Instant) -> u64 {
-        time.saturating_duration_since(self.begun).as_millis() as u64
+    fn millis_since_epoch(&self, time: Instant) -> u64 {
+        time.saturating_duration_since(self.epoch).as_millis() as u64
     }
 }
 
-/// Two turns of a core's clock.
+/// A thread that has not reported for this long, which is two timer ticks, is considered stalled.
 const STALLED_AFTER: Duration = Duration::from_millis(100);
 
-/// A core may have one in so many more than another: a crowd is not taken one by one, each with a wake-up.
-const LEAD_PART: u64 = 16;
+/// A thread may exceed another thread's connection count by that count divided by this. The slack lets a
+/// burst of connections be accepted in batches, without a cross-thread wake-up for each one.
+const SLACK_DIVISOR: u64 = 16;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn who_is_ahead_waits_but_not_for_a_core_that_has_stalled() {
+    fn busier_thread_waits_unless_the_others_have_stalled() {
         let now = Instant::now();
-        let cores: Vec<Rota> = Rota::of(2, now).collect();
+        let threads: Vec<AcceptBalancer> = AcceptBalancer::for_threads(2, now).collect();
         for (connections, ahead) in [
             ([0, 0], [false, false]),
             ([1, 2], [false, true]),
             ([170, 160], [false, false]),
             ([171, 160], [true, false]),
         ] {
-            cores.iter().zip(connections).for_each(|(core, count)| core.report(now, count));
-            assert_eq!([0, 1].map(|core| cores[core].is_ahead(now)), ahead, "{connections:?}");
+            threads.iter().zip(connections).for_each(|(thread, count)| thread.report(now, count));
+            assert_eq!([0, 1].map(|thread| threads[thread].is_ahead(now)), ahead, "{connections:?}");
         }
-        cores[0].report(now + STALLED_AFTER, 171);
-        assert!(!cores[0].is_ahead(now + STALLED_AFTER));
+        threads[0].report(now + STALLED_AFTER, 171);
+        assert!(!threads[0].is_ahead(now + STALLED_AFTER));
     }
 }

@@ -1,39 +1,40 @@
-//! Addresses whose connection was just ended for abuse: their next ones are read slowly at first.
+//! Throttles new connections from an address whose previous connection was closed for a protocol error.
 //!
-//! Limits end a flood after a millisecond of work, but whoever connects again at once has the next one. Nobody is refused or kept
-//! waiting for a short request, because honest clients may have the same address.
+//! The HTTP/2 abuse limits stop a flood after about a millisecond of work, but the client can reconnect and
+//! start again. Its next connections are therefore read slowly for a short time. They are not rejected, and
+//! small requests are not delayed, because well-behaved clients may share the address.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// A connection on probation is read by so many bytes,
-pub(crate) const PIECE_LEN: usize = 1 << 10;
+/// Maximum bytes per read on a throttled connection.
+pub(super) const READ_BYTES_MAX: usize = 1 << 10;
 
-/// with this pause behind each full piece,
-pub(crate) const PAUSE: Duration = Duration::from_millis(2);
+/// Delay after each read that returned the maximum.
+pub(super) const READ_DELAY: Duration = Duration::from_millis(2);
 
-/// until so long after the offence.
-const TERM: Duration = Duration::from_secs(2);
+/// How long new connections from an address are throttled after a protocol error.
+const THROTTLE_DURATION: Duration = Duration::from_secs(2);
 
-/// Beyond so many the oldest is forgiven.
+/// Maximum number of throttled addresses. When the list is full, the oldest entry is removed.
 const ADDRESSES_MAX: usize = 256;
 
-/// Who is on probation, and until when; oldest first.
+/// The throttled addresses, oldest first, each with the time at which its throttling ends.
 #[derive(Debug, Default)]
-pub(crate) struct Probation(VecDeque<(IpAddr, Instant)>);
+pub(super) struct SlowStartList(VecDeque<(IpAddr, Instant)>);
 
-impl Probation {
-    /// A connection from `address` was ended for abuse.
-    pub fn on_offence(&mut self, now: Instant, address: IpAddr) {
+impl SlowStartList {
+    /// Records that a connection from `address` was closed for a protocol error.
+    pub fn on_protocol_error(&mut self, now: Instant, address: IpAddr) {
         self.0.retain(|(known, until)| *known != address && *until > now);
         if self.0.len() == ADDRESSES_MAX {
             self.0.pop_front();
         }
-        self.0.push_back((address, now + TERM));
+        self.0.push_back((address, now + THROTTLE_DURATION));
     }
 
-    /// Until when a new connection from `address` is read slowly; that may be past.
+    /// Returns the time until which connections from `address` are throttled. It may be in the past.
     pub fn until(&self, address: IpAddr) -> Option<Instant> {
         self.0.iter().find(|(known, _)| *known == address).map(|(_, until)| *until)
     }
@@ -44,13 +45,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_counts_from_the_last_offence_and_a_crowd_takes_no_more_memory() {
-        let (mut probation, now) = (Probation::default(), Instant::now());
+    fn throttling_restarts_at_each_error_and_the_list_is_bounded() {
+        let (mut list, now) = (SlowStartList::default(), Instant::now());
         let address = |number: u32| IpAddr::from(number.to_be_bytes());
-        probation.on_offence(now, address(0));
-        probation.on_offence(now + PAUSE, address(0));
-        assert_eq!([0, 1].map(|number| probation.until(address(number))), [Some(now + PAUSE + TERM), None]);
-        (1..1000).for_each(|number| probation.on_offence(now, address(number)));
-        assert_eq!((probation.0.len(), probation.until(address(0))), (ADDRESSES_MAX, None));
+        list.on_protocol_error(now, address(0));
+        list.on_protocol_error(now + READ_DELAY, address(0));
+        assert_eq!(
+            [0, 1].map(|number| list.until(address(number))),
+            [Some(now + READ_DELAY + THROTTLE_DURATION), None]
+        );
+        (1..1000).for_each(|number| list.on_protocol_error(now, address(number)));
+        assert_eq!((list.0.len(), list.until(address(0))), (ADDRESSES_MAX, None));
     }
 }

@@ -1,200 +1,263 @@
-//! How the state core's disk operations are carried out: log blocks by the driver of this run, all else by blocking calls
-//! on background threads.
+//! Carries out the disk and memory operations that the replica requests, and reports their results to it.
+//!
+//! The replica does no I/O. It emits [`Work`] items, and [`DiskIo`] runs each in one of three ways:
+//!
+//! - WAL writes and syncs go to [`WalIo`], which is io_uring or a dedicated thread.
+//! - Small reads from the *history* (the files that hold the values of all revisions) are first tried inline,
+//!   with a read that succeeds only if the data is in the page cache.
+//! - Everything else runs on the blocking thread pool, through [`BlockingIo`].
 
-use std::path::{Path, PathBuf};
+mod blocking;
+mod checkpoint;
+mod wal;
+
+use std::cell::RefCell;
+use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use engine::disk::dma::DmaLog;
-use engine::disk::file::FileDisk;
-use engine::disk::record::{Recorded, Recorder};
-use engine::disk::thread::LogThread;
-use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
-use engine::replica::Haste;
-use tokio::sync::oneshot;
+use bytes::Bytes;
+use engine::disk::nowait::{self, Peeked, Peeks};
+use engine::disk::{Durability, FileName, Op, Outcome, Output, Owner, Token};
+use engine::pager::MapError;
+use engine::replica::{CheckpointJob, Fatal, Replica, Work};
+use tokio::sync::Semaphore;
 
-/// How log blocks are written.
-pub enum LogFiles {
-    /// On the ring.
-    Ring(Rc<DmaLog>),
-    /// By a thread.
-    Thread(LogThread),
+use crate::context::{BulkShare, ThreadContext};
+use crate::runtime::COLD_READS_MAX;
+pub(crate) use blocking::BlockingIo;
+use checkpoint::{CheckpointThrottle, SyncTimer};
+pub(crate) use wal::WalIo;
+
+/// Bytes that one event-loop iteration may read inline. Copying them takes about a millisecond.
+const INLINE_BYTES_PER_ITERATION: usize = 2 << 20;
+
+/// Each inline read counts as at least this many bytes, to account for its system call.
+const INLINE_READ_COST_BYTES_MIN: usize = 4 << 10;
+
+/// Maximum length of an inline read. A longer one, such as that of a whole chunk, is worth moving to a
+/// thread.
+const INLINE_READ_BYTES_MAX: usize = 64 << 10;
+
+/// Runs the replica's disk operations.
+pub(crate) struct DiskIo {
+    context: Rc<ThreadContext<Replica>>,
+    wal: WalIo,
+    blocking: BlockingIo,
+    /// The open history files for inline reads.
+    nowait_reader: RefCell<Peeks>,
+    /// History reads that exceeded the budget of the previous iteration. The history bounds how many reads it
+    /// has outstanding, and therefore the length of this list.
+    deferred_reads: RefCell<Vec<Work>>,
+    /// Limits the blocking threads that reads for cache misses may occupy.
+    cold_reads: Semaphore,
+    checkpoint_throttle: CheckpointThrottle,
 }
 
-impl LogFiles {
-    /// Carries out a write or a sync of a log file. A thread is handed it before this returns, the ring by the first
-    /// poll.
-    pub(crate) fn run(&self, op: Op) -> impl Future<Output = Outcome> + use<> {
-        let running = match self {
-            LogFiles::Ring(files) => Running::Ring(Rc::clone(files), op),
-            LogFiles::Thread(thread) => {
-                let (tell, told) = oneshot::channel();
-                // Nobody waits any more only when the process ends.
-                thread.submit(op, Box::new(move |outcome| drop(tell.send(outcome))));
-                Running::Thread(told)
-            }
-        };
-        async move {
-            match running {
-                Running::Ring(files, op) => files.run(op).await,
-                Running::Thread(told) => {
-                    told.await.expect("the log's thread tells how every operation ended")
-                }
-            }
-        }
-    }
-
-    /// The file is about to be renamed or removed.
-    pub(crate) fn forget(&self, file: FileName) {
-        match self {
-            LogFiles::Ring(files) => files.forget(file),
-            LogFiles::Thread(thread) => thread.forget(file),
-        }
-    }
-}
-
-/// An operation of the log under way.
-enum Running {
-    Ring(Rc<DmaLog>, Op),
-    Thread(oneshot::Receiver<Outcome>),
-}
-
-/// Blocking disks for background threads.
-#[derive(Clone)]
-pub struct Disks {
-    root: PathBuf,
-    disk: FileDisk,
-    recorder: Option<Recorder>,
-    stall: Duration,
-}
-
-impl Disks {
-    /// Disks of the data directory `root`, whose log lies in `log`. A `recorder` notes what they do, and each
-    /// read waits for `stall` first; both are for tests.
+impl DiskIo {
+    /// Creates the component. At most `open_files_max` files are kept open for inline reads.
     pub fn new(
-        root: PathBuf,
-        log: PathBuf,
-        recorder: Option<Recorder>,
-        stall: Duration,
-    ) -> Result<Disks, DiskError> {
-        let disk = FileDisk::with_log(&root, log)?;
-        Ok(Disks { root, disk, recorder, stall })
-    }
-
-    /// A disk for this thread.
-    pub fn get(&self) -> Box<dyn Disk> {
-        let disk = self.disk.clone();
-        match &self.recorder {
-            Some(recorder) => Box::new(Recorded::new(disk, recorder.clone())),
-            None => Box::new(disk),
+        context: Rc<ThreadContext<Replica>>,
+        wal: WalIo,
+        blocking: BlockingIo,
+        open_files_max: usize,
+    ) -> DiskIo {
+        DiskIo {
+            context,
+            wal,
+            nowait_reader: RefCell::new(Peeks::new(blocking.data_dir().to_owned(), open_files_max)),
+            blocking,
+            deferred_reads: RefCell::default(),
+            cold_reads: Semaphore::new(COLD_READS_MAX),
+            checkpoint_throttle: CheckpointThrottle::default(),
         }
     }
 
-    /// The data directory.
-    pub(crate) fn root(&self) -> &Path {
-        &self.root
-    }
-
-    /// What a cold read waits for before it goes to the disk.
-    pub(crate) fn stall(&self) -> Duration {
-        self.stall
-    }
-}
-
-/// The [`Haste`] of a checkpoint, as the state core tells it to the thread that writes. Relaxed: it orders nothing.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Pacer(Arc<AtomicU32>);
-
-impl Pacer {
-    pub fn set(&self, haste: Haste) {
-        // The disk is left to the log so many times as long as the checkpoint has had it.
-        let times = match haste {
-            Haste::Leisurely => 4,
-            Haste::Pressed => 1,
-            Haste::Final => 0,
+    /// Starts all work that `replica` has pending. History reads beyond the budget for `share` are deferred.
+    ///
+    /// Returns `true` if another iteration is needed, because a read was completed inline or deferred.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the replica finds the data of an inline read to be corrupt.
+    pub fn start_work(self: &Rc<Self>, replica: &mut Replica, share: BulkShare) -> Result<bool, Fatal> {
+        let inline_bytes_max = match share {
+            BulkShare::Full => INLINE_BYTES_PER_ITERATION,
+            BulkShare::Reduced => INLINE_BYTES_PER_ITERATION / 16,
+            BulkShare::Paused => 0,
         };
-        self.0.store(times, Ordering::Relaxed);
+        let (mut inline_bytes, mut deferred) = (0, self.deferred_reads.take().into_iter());
+        while let Some(work) = deferred.next().or_else(|| replica.poll_work()) {
+            match work {
+                Work::Disk(Token { owner: Owner::History, .. }, Op::Read { .. })
+                    if inline_bytes >= inline_bytes_max =>
+                {
+                    self.deferred_reads.borrow_mut().push(work);
+                }
+                Work::Disk(token, op) if let Some(data) = self.try_read_inline(token, &op) => {
+                    inline_bytes += data.len().max(INLINE_READ_COST_BYTES_MIN);
+                    replica.on_disk(token, Ok(Output::Data(data)))?;
+                }
+                Work::Disk(token, op) if is_wal_write_or_sync(token, &op) => self.start_wal_op(token, op),
+                work => self.context.runtime.spawn_local(Rc::clone(self).run_in_background(work)),
+            }
+        }
+        if let Some(job) = replica.spare_mut().poll_fresh() {
+            let context = Rc::clone(&self.context);
+            self.context.runtime.spawn_local(async move {
+                // Touch the pages of new history buffers here, so that the replica thread takes no page
+                // faults.
+                let buffers = context.runtime.spawn_blocking(|| job.touch()).await;
+                context.state.borrow_mut().store.spare_mut().on_touched(buffers);
+            });
+        }
+        Ok(inline_bytes > 0 || !self.deferred_reads.borrow().is_empty())
     }
 
-    /// To be called between operations. By time, for a checkpoint may be a hundred long writes or a hundred thousand short ones.
-    pub fn pauses(&self) -> impl FnMut() {
-        /// A shorter stint is not worth a pause.
-        const STINT_MIN: Duration = Duration::from_micros(250);
-        /// What would need a longer one was the disk's own stall.
-        const PAUSE_MAX: Duration = Duration::from_millis(10);
-        let mut begun = Instant::now();
-        move || {
-            let stint = begun.elapsed();
-            if stint >= STINT_MIN {
-                thread::sleep((stint * self.0.load(Ordering::Relaxed)).min(PAUSE_MAX));
-                begun = Instant::now();
+    /// Passes the replica's current checkpoint urgency to the thread that writes the checkpoint.
+    pub fn update_checkpoint_urgency(&self) {
+        self.checkpoint_throttle.set_urgency(self.context.state.borrow().store.haste());
+    }
+
+    /// Starts a WAL write or sync before returning, so that the rest of the iteration does not delay it.
+    fn start_wal_op(self: &Rc<Self>, token: Token, op: Op) {
+        let (this, started_at) = (Rc::clone(self), Instant::now());
+        let (written_bytes, is_durable) = match &op {
+            Op::Write { data, durability, .. } => (Some(data.len()), *durability == Durability::Synced),
+            _ => (None, true),
+        };
+        let pending = self.wal.run(op);
+        self.context.wal_writes_in_flight.update(|count| count + 1);
+        self.context.runtime.spawn_eager(async move {
+            let outcome = pending.await;
+            let context = &this.context;
+            context.wal_writes_in_flight.update(|count| count - 1);
+            let now = Instant::now();
+            let took = now - started_at;
+            if let Some(len) = written_bytes {
+                context.metrics.on_wal_write(len, took);
+            }
+            if is_durable {
+                context.metrics.wal_fsync.observe(took.as_secs_f64());
+            }
+            context.slow_requests.on_wal_write(now, took);
+            this.complete(|replica| replica.on_disk(token, outcome));
+        });
+    }
+
+    /// Runs `work` on a blocking thread and reports the result to the replica.
+    async fn run_in_background(self: Rc<Self>, work: Work) {
+        match work {
+            Work::Disk(token, op) => {
+                let outcome = self.run_disk_op(op).await;
+                self.complete(|replica| replica.on_disk(token, outcome));
+            }
+            Work::Checkpoint(job) => {
+                let (job, outcome) = self.run_checkpoint(job).await;
+                self.complete(|replica| replica.on_checkpoint(job, outcome));
+            }
+            Work::Prefault(job) => {
+                let outcome = self.context.runtime.spawn_blocking(move || job.run()).await;
+                self.complete(|replica| {
+                    let done = outcome.map_err(|error| Fatal::Index(MapError::Memory(error.to_string())))?;
+                    replica.on_prefaulted(done);
+                    Ok(())
+                });
+            }
+            Work::Populate(job) => {
+                let done = self.run_cold_read(move || job.run()).await;
+                self.complete(|replica| replica.on_populated(done));
             }
         }
     }
-}
 
-/// A disk that adds up how long its syncs take.
-pub(crate) struct Timed {
-    disk: Box<dyn Disk>,
-    /// All of them.
-    pub syncs: Duration,
-}
-
-impl Timed {
-    /// `disk`, without a sync so far.
-    pub fn new(disk: Box<dyn Disk>) -> Timed {
-        Timed { disk, syncs: Duration::ZERO }
-    }
-}
-
-impl Disk for Timed {
-    fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
-        self.disk.list()
-    }
-
-    fn run(&mut self, op: Op) -> Outcome {
-        let is_sync = matches!(op, Op::Sync { .. });
-        let begun = Instant::now();
-        let outcome = self.disk.run(op);
-        if is_sync {
-            self.syncs += begun.elapsed();
-        }
-        outcome
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use engine::disk::Output;
-
-    use super::*;
-
-    /// Takes its time for everything.
-    struct Slow;
-
-    const EACH: Duration = Duration::from_millis(3);
-
-    impl Disk for Slow {
-        fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
-            Ok(Vec::new())
-        }
-
-        fn run(&mut self, _: Op) -> Outcome {
-            thread::sleep(EACH);
-            Ok(Output::Done)
+    /// Reports a result to the replica with `report` and wakes the event loop. Exits the process on an error.
+    fn complete(&self, report: impl FnOnce(&mut Replica) -> Result<(), Fatal>) {
+        let outcome = report(&mut self.context.state.borrow_mut().store);
+        match outcome {
+            Ok(()) => self.context.wake(),
+            Err(fatal) => self.context.exit_fatal(&fatal),
         }
     }
 
-    #[test]
-    fn only_syncs_are_timed() {
-        let mut disk = Timed::new(Box::new(Slow));
-        disk.run(Op::Create { file: FileName::Index, len: 0 }).unwrap();
-        assert_eq!(disk.syncs, Duration::ZERO);
-        disk.run(Op::Sync { file: FileName::Index }).unwrap();
-        disk.run(Op::Sync { file: FileName::Index }).unwrap();
-        assert!(disk.syncs >= 2 * EACH, "{:?}", disk.syncs);
+    /// Returns the data for `op` if it is a small history read that the page cache can serve without
+    /// blocking.
+    fn try_read_inline(self: &Rc<Self>, token: Token, op: &Op) -> Option<Bytes> {
+        let Op::Read { file, offset, enough: len, .. } = *op else { return None };
+        if token.owner != Owner::History
+            || len > INLINE_READ_BYTES_MAX
+            || !self.blocking.read_delay().is_zero()
+        {
+            return None;
+        }
+        match self.nowait_reader.borrow_mut().read(file, offset, len) {
+            Peeked::Here(data) => Some(data),
+            Peeked::Elsewhere => None,
+            Peeked::Unopened(path) => {
+                self.context.runtime.spawn_local(Rc::clone(self).open_for_inline_reads(file, path));
+                None
+            }
+        }
     }
+
+    async fn open_for_inline_reads(self: Rc<Self>, file: FileName, path: PathBuf) {
+        // An error is ignored here. The blocking read of the same file reports it.
+        if let Ok(opened) = self.run_cold_read(move || nowait::open(&path)).await {
+            self.nowait_reader.borrow_mut().add(file, opened);
+        }
+    }
+
+    async fn run_disk_op(&self, op: Op) -> Outcome {
+        if let Op::Remove { file } = op {
+            self.nowait_reader.borrow_mut().forget(file);
+        }
+        if matches!(op, Op::Rename { .. } | Op::Remove { .. }) {
+            self.wal.forget(op.file());
+        }
+        let blocking = self.blocking.clone();
+        match op {
+            Op::Read { .. } => self.run_cold_read(move || blocking.disk().run(op)).await,
+            _ => self.context.runtime.spawn_blocking(move || blocking.disk().run(op)).await,
+        }
+    }
+
+    /// Runs a read for a cache miss on a blocking thread.
+    ///
+    /// Such reads may occupy only part of the pool, so that a disk with slow reads cannot delay new WAL
+    /// segments, history writes or checkpoints.
+    async fn run_cold_read<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> T {
+        let _permit = self.cold_reads.acquire().await.expect("the semaphore is never closed");
+        let delay = self.blocking.read_delay();
+        let delayed_read = move || {
+            if !delay.is_zero() {
+                thread::sleep(delay);
+            }
+            read()
+        };
+        self.context.runtime.spawn_blocking(delayed_read).await
+    }
+
+    async fn run_checkpoint(&self, mut job: CheckpointJob) -> (CheckpointJob, Result<(), MapError>) {
+        let (blocking, throttle) = (self.blocking.clone(), self.checkpoint_throttle.clone());
+        let metrics = &self.context.metrics.shared;
+        self.update_checkpoint_urgency();
+        metrics.checkpoint_in_flight.set_flag(true);
+        let write = move || {
+            let mut disk = SyncTimer::new(blocking.disk());
+            let outcome = job.run(&mut disk, throttle.pauses());
+            (job, outcome, disk.sync_time)
+        };
+        let (job, outcome, sync_time) = self.context.runtime.spawn_blocking(write).await;
+        metrics.checkpoint_in_flight.set_flag(false);
+        if job.checkpoint.is_durable() {
+            // Alerts on this metric are meant to detect slow disks, so the deliberate pauses must not count.
+            metrics.backend_commit.observe(sync_time.as_secs_f64());
+        }
+        (job, outcome)
+    }
+}
+
+fn is_wal_write_or_sync(token: Token, op: &Op) -> bool {
+    token.owner == Owner::Log && matches!(op, Op::Write { .. } | Op::Sync { .. })
 }

@@ -1,7 +1,7 @@
-//! Which driver carries this run, and what becomes of the log by it.
+//! Selects the I/O backend, and the way in which the WAL is written with it.
 //!
-//! io_uring where the host allows it, the portable driver where not; a flag may insist on either. Falling back is said
-//! in a warning that names what is in the way, what it costs, and what helps.
+//! The server uses io_uring if the host allows it, and otherwise falls back to epoll with a warning that
+//! gives the reason, the cost and the remedy. `--kontiki-driver` forces either backend.
 
 use std::rc::Rc;
 
@@ -12,51 +12,55 @@ use engine::wal;
 use tuning::profile::{self, Driver, Profile};
 use tuning::shape::LogShape;
 
-use super::refuse;
-use crate::config::flags::Failure;
+use super::error::RunError;
 use crate::config::{Config, LogMode};
 use crate::datadir::DataDir;
-use crate::disk_io::LogFiles;
+use crate::disk_io::WalIo;
 use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;
 
-/// Each of them reads the index by itself, and so many readers there may be.
-const EXECUTORS_MAX: usize = 32;
+/// Maximum number of event-loop threads. Each one reads the index directly, and the index supports a fixed
+/// number of readers.
+const THREADS_MAX: usize = 32;
 
-/// What the warning says is lost without io_uring.
-const LOST: &str =
-    "the log goes to the disk one write at a time instead of four, so there are fewer puts a second";
+/// The cost of the epoll backend, for the fallback warning.
+const FALLBACK_COST: &str =
+    "only one WAL write can be in flight instead of four, which lowers write throughput";
 
-/// Where the warning points.
-const CURE: &str = "tuning/host/seccomp.json for containers, tuning/host/kontiki.service for systemd, docs/internals/io-backends.md \
-                    for both; --kontiki-driver=portable says that this is meant";
+/// The remedy, for the fallback warning.
+const FALLBACK_REMEDY: &str = "use tuning/host/seccomp.json for containers or \
+    tuning/host/kontiki.service for systemd (see docs/internals/io-backends.md), or set \
+    --kontiki-driver=portable to silence this warning";
 
-/// What was chosen for this run.
-pub(super) struct Choice {
+/// The I/O backend and the host-specific settings for this process.
+pub(super) struct IoBackend {
     pub(super) runtime: Runtime,
     pub(super) profile: Profile,
-    /// Never `Auto`.
+    /// How WAL writes are made durable. `Auto` has been resolved to one of the other values.
     log_mode: LogMode,
 }
 
-impl Choice {
-    /// Asks the host, and warns of what it refuses.
-    pub(super) fn make(config: &Config, dir: &DataDir, log: &Logger) -> Result<Choice, Failure> {
+impl IoBackend {
+    /// Probes the host, selects the backend, and warns if io_uring or direct I/O is not available.
+    pub(super) fn select(config: &Config, dir: &DataDir, log: &Logger) -> Result<IoBackend, RunError> {
         let host = profile::Host::probe(dir.log_dir());
         let mut profile = profile::decide(&host, config.driver)
-            .map_err(|obstacle| refuse(format!("--kontiki-driver=io_uring: {obstacle}")))?;
+            .map_err(|error| RunError::UringUnavailable(error.to_string()))?;
         if let Some(count) = config.executors {
-            profile.executors = profile::Choice::new(count.min(EXECUTORS_MAX), "it was asked for");
+            profile.executors = profile::Choice::new(count.min(THREADS_MAX), "set by --kontiki-executors");
         }
         let reason = &profile.driver.reason;
         if profile.driver.value == Driver::Portable && config.driver.is_none() {
             log.warn(
-                "io_uring cannot be used; the portable driver takes its place",
-                &[("reason", reason), ("lost", &LOST), ("cure", &CURE)],
+                "io_uring is not available; falling back to the epoll backend",
+                &[("reason", reason), ("lost", &FALLBACK_COST), ("cure", &FALLBACK_REMEDY)],
             );
         }
         if !profile.direct_io.value {
-            log.warn("the log is written through the page cache", &[("reason", &profile.direct_io.reason)]);
+            log.warn(
+                "direct I/O is not available; the WAL is written through the page cache",
+                &[("reason", &profile.direct_io.reason)],
+            );
         }
         let log_mode = match (config.log_mode, profile.log_mode.value) {
             (LogMode::Auto, profile::LogMode::Dsync) => LogMode::Dsync,
@@ -68,7 +72,7 @@ impl Choice {
             Driver::Portable => Runtime::Portable,
         };
         log.info(
-            "tuned for this host",
+            "selected I/O settings for this host",
             &[
                 ("driver", &profile.driver.value.to_string()),
                 ("executors", &(profile.executors.value as u64)),
@@ -76,42 +80,45 @@ impl Choice {
                 ("disk", &profile.log_mode.reason),
             ],
         );
-        Ok(Choice { runtime, profile, log_mode })
+        Ok(IoBackend { runtime, profile, log_mode })
     }
 
-    /// Sizes and mode of the log, before requests have their say.
-    pub(super) fn wal(&self, config: &Config) -> wal::Config {
+    /// Returns the WAL's sizes and sync mode for this host. The caller still has to adjust the sizes to the
+    /// maximum request size.
+    pub(super) fn wal_config(&self, config: &Config) -> wal::Config {
         let LogShape { depth, block_bytes, segment_bytes } = self.profile.log_shape.value;
         let mode = self.wal_mode(config, depth);
         wal::Config { mode, block_bytes_max: block_bytes, segment_bytes, ..wal::Config::default() }
     }
 
-    /// How the log is told that a block is durable.
+    /// Returns the mode that tells the WAL which completions make a block durable.
     fn wal_mode(&self, config: &Config, depth: usize) -> wal::Mode {
         match (self.runtime, self.log_mode) {
             _ if config.unsafe_no_fsync => wal::Mode::NoFsync { depth },
-            // The thread syncs before it reports a write, in either of its ways.
+            // The WAL thread reports a write only when it is durable, whether it uses `O_DSYNC` or
+            // `fdatasync`.
             (Runtime::Portable, _) => wal::Mode::Dsync { depth },
             (Runtime::Ring, LogMode::Fdatasync) => wal::Mode::Fdatasync,
             (Runtime::Ring, LogMode::Auto | LogMode::Dsync) => wal::Mode::Dsync { depth },
         }
     }
 
-    /// Opens the way to the log's files. Called off the executor: a thread begins where its maker may run.
-    pub(super) fn log_files(
+    /// Creates the WAL writer. This must be called before the replica thread is pinned, because a new thread
+    /// inherits the CPU affinity of its creator.
+    pub(super) fn open_wal(
         &self,
         config: &Config,
         dir: &DataDir,
         recorder: Option<Recorder>,
-    ) -> Result<LogFiles, Failure> {
+    ) -> Result<WalIo, RunError> {
         let directory = dir.log_dir().to_owned();
         let dsync = !config.unsafe_no_fsync && self.log_mode != LogMode::Fdatasync;
         Ok(match self.runtime {
-            Runtime::Ring => LogFiles::Ring(Rc::new(DmaLog::new(directory, dsync, recorder))),
+            Runtime::Ring => WalIo::Uring(Rc::new(DmaLog::new(directory, dsync, recorder))),
             Runtime::Portable => {
                 let mode = thread::Mode { dsync, direct: self.profile.direct_io.value };
                 let started = LogThread::start(directory, mode, recorder);
-                LogFiles::Thread(started.map_err(|error| refuse(format!("no thread for the log: {error}")))?)
+                WalIo::Thread(started.map_err(RunError::WalThread)?)
             }
         })
     }

@@ -1,98 +1,105 @@
-//! The ports of a server.
+//! Binds the listening sockets for the `--listen-*-urls` flags.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use net::gocompat::url::{Scheme, Url};
 use net::listen::Listener;
 
-use super::refuse;
+use super::error::RunError;
 use crate::config::Config;
-use crate::config::flags::Failure;
-use net::gocompat::url::{Scheme, Url};
 
-/// A port that was taken.
-pub(super) struct Bound {
-    /// What clients would call it; with port 0 in the URL, the port that was given.
-    pub(super) address: String,
-    pub(super) listener: Listener,
-    /// Whether it speaks TLS.
-    pub(super) is_secure: bool,
-    /// Its name in the file system, if it has one.
-    pub(super) name: Option<Name>,
+/// How long to retry an address that is in use. After a process is killed, the kernel keeps its sockets open
+/// until the last operation on its io_uring has finished.
+const BIND_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Delay between two attempts to bind an address that is in use.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The description of a listener in log messages.
+pub(super) struct ListenAddress {
+    /// The IP address and port, or the path of a Unix socket. If the URL has port 0, this has the assigned
+    /// port.
+    pub address: String,
+    pub is_tls: bool,
 }
 
-/// The name of a socket in the file system, which goes with its server.
-pub(super) struct Name(PathBuf);
+/// A listening socket that is not registered with an executor yet.
+pub(super) struct BoundListener {
+    pub address: ListenAddress,
+    pub listener: Listener,
+    /// The socket's file, if it is a Unix socket.
+    pub socket_file: Option<SocketFile>,
+}
 
-impl Drop for Name {
+/// Deletes the file of a Unix socket when it is dropped.
+pub(super) struct SocketFile(PathBuf);
+
+impl Drop for SocketFile {
     fn drop(&mut self) {
-        // If it is gone already, that is what was wanted.
+        // The file may already be gone.
         let _ = std::fs::remove_file(&self.0);
     }
 }
 
-/// Takes the ports of `urls`.
-pub(super) fn bind(urls: &[Url], config: &Config) -> Result<Vec<Bound>, Failure> {
+/// Binds one listening socket for each of `urls`.
+pub(super) fn bind(urls: &[Url], config: &Config) -> Result<Vec<BoundListener>, RunError> {
     urls.iter().map(|url| bind_one(url, config)).collect()
 }
 
-fn bind_one(url: &Url, config: &Config) -> Result<Bound, Failure> {
-    let is_secure = url.scheme().is_secure();
-    match url.scheme() {
+fn bind_one(url: &Url, config: &Config) -> Result<BoundListener, RunError> {
+    let (address, listener, socket_file) = match url.scheme() {
         Scheme::Http | Scheme::Https => {
-            let address = address_of(url).map_err(refuse)?;
-            let listener = bind_patiently(|| Listener::bind(address, config.socket.reuse_port))
-                .map_err(|error| in_the_way("tcp", &address.to_string(), &error))?;
-            let address = listener.local_address().map_or_else(|_| address.to_string(), |a| a.to_string());
-            Ok(Bound { address, listener, is_secure, name: None })
+            let address = resolve(url)?;
+            let listener = bind_with_retry(|| Listener::bind(address, config.socket.reuse_port))
+                .map_err(|error| bind_error("tcp", address.to_string(), &error))?;
+            (listener.local_address().unwrap_or(address).to_string(), listener, None)
         }
         Scheme::Unix | Scheme::Unixs => {
-            let address = url.address().to_owned();
-            let path = PathBuf::from(&address);
-            let listener = bind_patiently(|| Listener::bind_unix(&path))
-                .map_err(|error| in_the_way("unix", &address, &error))?;
-            Ok(Bound { address, listener, is_secure, name: Some(Name(path)) })
+            let path = PathBuf::from(url.address());
+            let listener = bind_with_retry(|| Listener::bind_unix(&path))
+                .map_err(|error| bind_error("unix", url.address().to_owned(), &error))?;
+            (url.address().to_owned(), listener, Some(SocketFile(path)))
         }
-    }
+    };
+    Ok(BoundListener {
+        address: ListenAddress { address, is_tls: url.scheme().is_secure() },
+        listener,
+        socket_file,
+    })
 }
 
-/// Go's sentence.
-fn in_the_way(network: &str, address: &str, error: &io::Error) -> Failure {
+fn bind_error(network: &'static str, address: String, error: &io::Error) -> RunError {
     let reason = match error.kind() {
         io::ErrorKind::AddrInUse => "address already in use".to_owned(),
         _ => error.to_string(),
     };
-    refuse(format!("listen {network} {address}: bind: {reason}"))
+    RunError::Bind { network, address, reason }
 }
 
-/// How long a busy port may still be that of a process which was just killed: the kernel keeps its sockets until the
-/// last operation on its ring has ended.
-const PORT_WAIT: Duration = Duration::from_secs(1);
-
-fn bind_patiently(bind: impl Fn() -> io::Result<Listener>) -> io::Result<Listener> {
-    let begun = Instant::now();
+fn bind_with_retry(bind: impl Fn() -> io::Result<Listener>) -> io::Result<Listener> {
+    let started_at = Instant::now();
     loop {
         match bind() {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && begun.elapsed() < PORT_WAIT => {
-                std::thread::sleep(Duration::from_millis(5));
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && started_at.elapsed() < BIND_TIMEOUT => {
+                std::thread::sleep(BIND_RETRY_INTERVAL);
             }
             outcome => return outcome,
         }
     }
 }
 
-/// The address to bind: an IP address, or localhost.
-fn address_of(url: &Url) -> Result<SocketAddr, String> {
-    let found = match url.host().parse::<IpAddr>() {
+/// Returns the socket address for a listen URL, whose host is an IP address or `localhost`.
+fn resolve(url: &Url) -> Result<SocketAddr, RunError> {
+    let address = match url.host().parse::<IpAddr>() {
         Ok(ip) => url.port().parse().map(|port| SocketAddr::new(ip, port)).ok(),
         Err(_) => {
-            let mut all = url.address().to_socket_addrs().map_err(|error| error.to_string())?;
-            let first = all.next();
-            // Go prefers IPv4 when a name has both.
-            first.into_iter().chain(all).min_by_key(SocketAddr::is_ipv6)
+            let addresses = url.address().to_socket_addrs().map_err(RunError::ResolveListenUrl)?;
+            // Prefer IPv4 if the name has addresses of both families, as Go does.
+            addresses.min_by_key(SocketAddr::is_ipv6)
         }
     };
-    found.ok_or_else(|| format!("{}: no address to listen on", url.as_str()))
+    address.ok_or_else(|| RunError::NoListenAddress(url.as_str().to_owned()))
 }

@@ -1,5 +1,7 @@
-//! What the kernel does at once for a process of one thread, and for one of several only after a grace period of RCU: 10 to 40 ms
-//! in which the caller stands still.
+//! Process setup that is cheap only while the process has a single thread.
+//!
+//! Once there are several threads, each of these system calls waits for an RCU grace period, which blocks the
+//! caller for 10 to 40 ms.
 
 use std::io::stderr;
 
@@ -7,15 +9,17 @@ use rustix::io::fcntl_dupfd_cloexec;
 use rustix::thread::{MembarrierCommand, membarrier};
 use tuning::probe::limits::{open_files, raise_open_files};
 
-/// Descriptors that the kernel's table has room for from the start, at 8 bytes each.
-const DESCRIPTORS: u64 = 1 << 16;
+/// Number of slots to preallocate in the kernel's file descriptor table. Each takes 8 bytes.
+const FD_TABLE_SLOTS: u64 = 1 << 16;
 
-/// To be called before the first thread is begun. What fails here is done later, when it is needed.
+/// Raises the open file limit and does the setup. Must be called before any thread is started. Failures are
+/// ignored, because the same work then happens later, on demand.
 pub(super) fn prepare_process() {
     raise_open_files();
-    // The table would double with the 64th descriptor, the 128th and so on, while clients wait. It never shrinks.
-    let highest = open_files().unwrap_or(DESCRIPTORS).clamp(1, DESCRIPTORS) - 1;
+    // Opening a high descriptor grows the table now, and it never shrinks. Otherwise it would double at the
+    // 64th descriptor, at the 128th and so on, while clients are waiting.
+    let highest = open_files().unwrap_or(FD_TABLE_SLOTS).clamp(1, FD_TABLE_SLOTS) - 1;
     let _ = fcntl_dupfd_cloexec(stderr(), highest as i32);
-    // glommio would, before it first sleeps.
+    // glommio would otherwise make this registration before it first sleeps.
     let _ = membarrier(MembarrierCommand::RegisterPrivateExpedited);
 }

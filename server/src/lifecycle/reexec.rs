@@ -1,4 +1,4 @@
-//! This process once more, in its own place.
+//! Restarts the server by replacing the process image, which keeps the process ID.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -6,30 +6,32 @@ use std::process::Command;
 
 use net::listen::close_on_exec;
 
-use crate::runtime::run_everywhere;
+use crate::runtime::reset_affinity;
 
-/// The variable that tells a process that it was begun by [`start_over`]. What is to be done once has been done then.
-const MARKER: &str = "KONTIKI_STARTED_OVER";
+/// The environment variable that marks a process started by [`reexec`], so that one-time actions such as
+/// `--force-new-cluster` are not repeated.
+const REEXEC_MARKER: &str = "KONTIKI_STARTED_OVER";
 
-/// Whether this process is a new life of another one.
-pub fn is_again() -> bool {
-    std::env::var_os(MARKER).is_some()
+/// Returns whether this process was started by [`reexec`].
+pub(super) fn was_reexeced() -> bool {
+    std::env::var_os(REEXEC_MARKER).is_some()
 }
 
-/// Begins anew with the same arguments, with nothing open, as if it had been killed. Returns why not.
-pub fn start_over() -> io::Error {
-    run_everywhere();
+/// Executes this program again with the same arguments. All file descriptors except the standard streams are
+/// closed, as if the process had been killed. Returns only on failure.
+pub(super) fn reexec() -> io::Error {
+    reset_affinity();
     match close_on_exec() {
-        Ok(()) => next_life().exec(),
+        Ok(()) => reexec_command().exec(),
         Err(error) => error,
     }
 }
 
-fn next_life() -> Command {
+fn reexec_command() -> Command {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
     let mut command = Command::new("/proc/self/exe");
-    command.arg0(name).args(arguments).env(MARKER, "1");
+    command.arg0(name).args(arguments).env(REEXEC_MARKER, "1");
     command
 }
 
@@ -37,10 +39,11 @@ fn next_life() -> Command {
 mod tests {
     use super::*;
 
-    /// A member that had been made a cluster of its own, and had been given others since, threw them out again.
+    /// Regression test: after a re-exec, `--force-new-cluster` was applied again and removed the members that
+    /// had been added in the meantime.
     #[test]
-    fn a_process_knows_that_it_lived_before() {
-        assert!(!is_again());
-        assert!(next_life().get_envs().any(|(name, value)| name == MARKER && value.is_some()));
+    fn reexec_marks_the_new_process() {
+        assert!(!was_reexeced());
+        assert!(reexec_command().get_envs().any(|(name, value)| name == REEXEC_MARKER && value.is_some()));
     }
 }

@@ -1,14 +1,14 @@
-//! SIGTERM and SIGINT: a wish to end, told to the loop, and an end that the parent can see.
+//! Handles SIGTERM and SIGINT.
 //!
-//! The first signal is noted and wakes whoever waits; the server drains and then calls
-//! [`Signal::end_process`], which dies of that same signal, as etcd does, so that a shell sees status 143 and
-//! systemd a clean stop. Process 1 of a container cannot die of its own signal and exits with 0. A second
-//! signal ends the process at once.
+//! The first signal is only recorded. The server notices it, shuts down gracefully and calls
+//! [`Signal::terminate_process`]. As in etcd, the process then dies of that same signal, so a shell reports
+//! status 143 for SIGTERM and systemd sees a clean stop. A second signal terminates the process immediately.
+//! A process with ID 1, as in a container, cannot be killed by its own signal and exits with status 0
+//! instead.
 //!
-//! SIGPIPE needs no care: Rust's runtime ignores it, and a write to a closed connection is an error.
+//! SIGPIPE needs no handler. The Rust runtime ignores it, so a write to a closed connection returns an error.
 //!
-//! The handler writes one byte to a socket pair (`signal-hook` holds the unsafe part); a loop may poll that
-//! socket, and a thread may block on it.
+//! Each signal also writes one byte to a socket pair, which an event loop can poll and a thread can block on.
 
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -19,17 +19,17 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::{flag, low_level};
 
-/// A signal that asks the process to end.
+/// A signal that requests a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// From a terminal.
+    /// SIGINT, usually from a terminal.
     Interrupt,
-    /// From a supervisor.
+    /// SIGTERM, usually from a process supervisor.
     Terminate,
 }
 
 impl Signal {
-    /// As Go prints it; etcd's log has it in `received signal; shutting down`.
+    /// Returns Go's name for the signal, which etcd logs with `received signal; shutting down`.
     pub fn name(self) -> &'static str {
         match self {
             Signal::Interrupt => "interrupt",
@@ -44,59 +44,73 @@ impl Signal {
         }
     }
 
-    /// Ends the process by this signal; as process 1, with status 0. Flush the log before.
-    pub fn end_process(self) -> ! {
+    /// Terminates the process with this signal, or with status 0 if it has process ID 1. The caller should
+    /// flush the log first.
+    pub fn terminate_process(self) -> ! {
         if std::process::id() != 1 {
-            // Restores the default action and raises the signal; it returns only if that failed.
+            // This restores the default action and raises the signal. It returns only on failure.
             let _ = low_level::emulate_default_handler(self.number());
         }
         std::process::exit(0)
     }
 }
 
-/// The installed handlers, and what they have seen.
+/// The installed signal handlers, and the signal that they have received.
 #[derive(Debug)]
 pub struct Signals {
     wake: UnixStream,
-    seen: Arc<AtomicUsize>,
-    /// The next signal ends the process.
-    armed: Arc<AtomicBool>,
+    received: Arc<AtomicUsize>,
+    /// While this is set, a signal terminates the process immediately.
+    is_fatal: Arc<AtomicBool>,
 }
 
 impl Signals {
-    /// Installs the handlers. Once a process: they stay for its life. Until [`Signals::heed`] a signal ends the process at once.
+    /// Installs the handlers for the rest of the process's life. Call this only once.
+    ///
+    /// Until [`Signals::enable_graceful_shutdown`] is called, a signal still terminates the process
+    /// immediately.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket pair cannot be created or a handler cannot be registered.
     pub fn install() -> io::Result<Signals> {
         let (wake, waker) = UnixStream::pair()?;
-        let seen = Arc::new(AtomicUsize::new(0));
-        let armed = Arc::new(AtomicBool::new(true));
+        let received = Arc::new(AtomicUsize::new(0));
+        let is_fatal = Arc::new(AtomicBool::new(true));
         for signal in [SIGINT, SIGTERM] {
-            // Actions run in this order: the first signal finds the trap unarmed, and arms it.
+            // The actions run in the order of registration. The first signal finds the flag cleared and then
+            // sets it, so the second signal terminates the process.
             match std::process::id() {
-                1 => flag::register_conditional_shutdown(signal, 0, Arc::clone(&armed))?,
-                _ => flag::register_conditional_default(signal, Arc::clone(&armed))?,
+                1 => flag::register_conditional_shutdown(signal, 0, Arc::clone(&is_fatal))?,
+                _ => flag::register_conditional_default(signal, Arc::clone(&is_fatal))?,
             };
-            flag::register(signal, Arc::clone(&armed))?;
-            flag::register_usize(signal, Arc::clone(&seen), signal as usize)?;
+            flag::register(signal, Arc::clone(&is_fatal))?;
+            flag::register_usize(signal, Arc::clone(&received), signal as usize)?;
             low_level::pipe::register(signal, waker.try_clone()?)?;
         }
-        Ok(Signals { wake, seen, armed })
+        Ok(Signals { wake, received, is_fatal })
     }
 
-    /// From now on somebody looks for signals: the first one is told, and only the second ends the process.
-    pub fn heed(&self) {
-        self.armed.store(false, Ordering::SeqCst);
+    /// Makes the next signal pending instead of fatal. The caller must check [`Signals::pending`] from now
+    /// on.
+    pub fn enable_graceful_shutdown(&self) {
+        self.is_fatal.store(false, Ordering::SeqCst);
     }
 
-    /// The signal that came, if one did. Never blocks.
+    /// Returns the signal that has been received, if any. Never blocks.
     pub fn pending(&self) -> Option<Signal> {
-        match self.seen.load(Ordering::SeqCst) as i32 {
+        match self.received.load(Ordering::SeqCst) as i32 {
             SIGINT => Some(Signal::Interrupt),
             SIGTERM => Some(Signal::Terminate),
             _ => None,
         }
     }
 
-    /// Blocks until a signal comes. For a thread of its own.
+    /// Blocks the thread until a signal arrives. It must not be called from an event loop.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket pair cannot be read.
     pub fn wait(&self) -> io::Result<Signal> {
         loop {
             if let Some(signal) = self.pending() {
@@ -111,7 +125,7 @@ impl Signals {
 }
 
 impl AsFd for Signals {
-    /// Becomes readable when a signal has come.
+    /// Returns a descriptor that becomes readable when a signal has been received.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.wake.as_fd()
     }
@@ -121,12 +135,12 @@ impl AsFd for Signals {
 mod tests {
     use super::*;
 
-    // Handlers belong to the process, so this is one test: the second signal would end the test run. How a
-    // process ends is tested on processes, in tests/end_of_process.rs.
+    // Handlers are process-wide, and a second signal would terminate the test run, so only this test may
+    // raise one. `tests/end_of_process.rs` tests termination in child processes.
     #[test]
-    fn the_first_signal_is_told() {
+    fn first_signal_becomes_pending() {
         let signals = Signals::install().unwrap();
-        signals.heed();
+        signals.enable_graceful_shutdown();
         assert_eq!(signals.pending(), None);
         low_level::raise(SIGTERM).unwrap();
         assert_eq!(signals.wait().unwrap(), Signal::Terminate);
@@ -135,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_runtime_ignores_sigpipe() {
+    fn rust_runtime_ignores_sigpipe() {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap().trim();
         let ignored = u64::from_str_radix(ignored, 16).unwrap();

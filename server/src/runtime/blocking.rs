@@ -1,32 +1,34 @@
-//! Background threads for one kind of work.
+//! Limits how many blocking threads one kind of work may occupy.
 
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use super::{Runtime, aside};
+use super::Runtime;
+use super::affinity::run_off_replica_cpu;
 
-/// So many of the background threads, and no more, for work of one kind. Cheap to clone.
+/// A limit on the number of concurrent blocking jobs of one kind. Clones share the limit.
 #[derive(Clone, Debug)]
 pub struct Workers(Arc<Semaphore>);
 
 impl Workers {
-    /// At most `count` threads at a time.
+    /// Creates a limit of `count` concurrent jobs.
     pub fn new(count: usize) -> Workers {
         Workers(Arc::new(Semaphore::new(count)))
     }
 
-    /// Does `work`, which may block, in turn with others of its kind. Work that has begun goes on when nobody waits for it
-    /// any more, and takes its thread until it ends.
+    /// Waits for a free slot and runs `work` on a blocking thread, away from the replica thread's CPU.
+    ///
+    /// Dropping the future does not cancel a job that has started. The job keeps its slot until it finishes.
     pub async fn run<T: Send + 'static>(
         &self,
         runtime: Runtime,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let turn = Arc::clone(&self.0).acquire_owned().await.expect("nobody closes it");
+        let permit = Arc::clone(&self.0).acquire_owned().await.expect("the semaphore is never closed");
         let work = move || {
-            let done = aside(work);
-            drop(turn);
+            let done = run_off_replica_cpu(work);
+            drop(permit);
             done
         };
         runtime.spawn_blocking(work).await
@@ -40,27 +42,27 @@ mod tests {
 
     use super::*;
 
-    /// Name servers that did not answer once took all threads, and the disk had none.
+    /// Regression test: abandoned DNS lookups once occupied the whole pool and blocked disk I/O.
     #[test]
-    fn work_that_nobody_waits_for_keeps_its_thread() {
+    fn abandoned_job_keeps_its_slot_until_it_finishes() {
         const LONG: Duration = Duration::from_millis(50);
         for runtime in [Runtime::Portable, Runtime::Ring] {
-            let ran = runtime.run_beside(async move {
-                let (workers, at_once) = (Workers::new(1), Arc::new(AtomicUsize::new(0)));
-                let most = Arc::new(AtomicUsize::new(0));
+            let ran = runtime.run_frontend(async move {
+                let (limit, running) = (Workers::new(1), Arc::new(AtomicUsize::new(0)));
+                let peak = Arc::new(AtomicUsize::new(0));
                 for _ in 0..20 {
-                    let (at_once, most) = (Arc::clone(&at_once), Arc::clone(&most));
+                    let (running, peak) = (Arc::clone(&running), Arc::clone(&peak));
                     let work = move || {
-                        most.fetch_max(at_once.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                        peak.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                         std::thread::sleep(LONG);
-                        at_once.fetch_sub(1, Ordering::SeqCst);
+                        running.fetch_sub(1, Ordering::SeqCst);
                     };
-                    runtime.in_time(LONG / 10, workers.run(runtime, work)).await;
+                    runtime.in_time(LONG / 10, limit.run(runtime, work)).await;
                 }
-                workers.run(runtime, || ()).await;
-                assert_eq!((at_once.load(Ordering::SeqCst), most.load(Ordering::SeqCst)), (0, 1));
+                limit.run(runtime, || ()).await;
+                assert_eq!((running.load(Ordering::SeqCst), peak.load(Ordering::SeqCst)), (0, 1));
             });
-            // Some hosts refuse io_uring.
+            // Some hosts block io_uring.
             assert!(ran.is_ok() || runtime == Runtime::Ring, "{ran:?}");
         }
     }

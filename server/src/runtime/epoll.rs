@@ -1,7 +1,6 @@
-//! The executor on epoll.
+//! The epoll backend, built on tokio's single-threaded runtime.
 //!
-//! tokio's executor of one thread. Its pool does what blocks; the log has a thread of its own
-//! (`engine/src/disk/thread.rs`).
+//! Blocking work runs on tokio's thread pool. WAL writes have a dedicated thread (`engine::disk::thread`).
 
 use std::future::Future;
 use std::io;
@@ -13,24 +12,28 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::runtime::{Builder, LocalOptions};
 use tuning::profile::Profile;
 
-use super::{BACKGROUND_THREADS, BACKGROUND_THREADS_BESIDE, Listener, Stream, run_everywhere};
+use super::affinity::reset_affinity;
+use super::blocking_threads::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
+use super::stream::{Listener, Stream};
 
-/// Sockets are looked at after so many polls of tasks, if some are ready all the time. A poll may be a turn or the sends of
-/// a long answer, and tokio's own 61 of them a tenth of a second before the next put is seen.
+/// Number of task polls after which tokio checks the sockets even though more tasks are ready.
+///
+/// One poll can be a whole event-loop iteration or a series of sends for a streamed response. With tokio's
+/// default of 61, a new request could go unnoticed for 100 ms.
 const POLLS_BETWEEN_EVENTS: u32 = 8;
 
 pub(super) fn run<T>(profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
     if let Some(cpu) = profile.state_cpu.value {
-        let mut here = CpuSet::new();
-        here.set(cpu);
-        sched_setaffinity(None, &here)?;
+        let mut cpus = CpuSet::new();
+        cpus.set(cpu);
+        sched_setaffinity(None, &cpus)?;
     }
-    block_on(BACKGROUND_THREADS, main)
+    block_on(REPLICA_POOL_SIZE, main)
 }
 
-/// Runs wherever there is room.
-pub(super) fn run_beside<T>(main: impl Future<Output = T>) -> io::Result<T> {
-    block_on(BACKGROUND_THREADS_BESIDE, main)
+/// Runs a frontend thread's executor, which is not pinned to a CPU.
+pub(super) fn run_frontend<T>(main: impl Future<Output = T>) -> io::Result<T> {
+    block_on(FRONTEND_POOL_SIZE, main)
 }
 
 fn block_on<T>(background_threads: usize, main: impl Future<Output = T>) -> io::Result<T> {
@@ -40,10 +43,10 @@ fn block_on<T>(background_threads: usize, main: impl Future<Output = T>) -> io::
         .enable_time()
         .max_blocking_threads(background_threads)
         .thread_name("background")
-        .on_thread_start(run_everywhere)
+        .on_thread_start(reset_affinity)
         .build_local(LocalOptions::default())?;
     let outcome = runtime.block_on(main);
-    // Threads that ask a name server may do so for half a minute, and nobody waits for the answer.
+    // Do not wait for the pool: a DNS lookup can block for 30 s, and its result is no longer needed.
     runtime.shutdown_background();
     Ok(outcome)
 }
@@ -56,7 +59,7 @@ pub(super) async fn sleep(time: Duration) {
     tokio::time::sleep(time).await;
 }
 
-/// tokio wakes whoever yields after it has looked at the sockets.
+/// tokio resumes a task that yielded only after it has polled the sockets.
 pub(super) async fn yield_to_io() {
     tokio::task::yield_now().await;
 }

@@ -1,114 +1,87 @@
-//! What the loops of this crate need of an executor, so that none of them knows which one runs it.
+//! The asynchronous runtime: tasks, timers, sockets and blocking threads, on io_uring or epoll.
 //!
-//! Two drivers carry the server: `ring` on io_uring, the one it is built for, and `portable` on epoll and plain
-//! threads, for hosts and containers that refuse io_uring (`docs/internals/io-backends.md`). One is chosen at the start and stays. It is
-//! an enum and not a trait, so that there is one `Node` and one `Conn`, and so that a receive or a send costs a
-//! branch and no call through a table.
+//! The rest of the server uses [`Runtime`] and does not depend on the I/O backend. The io_uring backend is
+//! the default. The epoll backend is for hosts and containers that block io_uring
+//! (`docs/internals/io-backends.md`). The backend is chosen once, at startup.
 //!
-//! Both run tasks on one thread, in the order in which they woke up; therefore turns batch alike.
+//! [`Runtime`] is an enum and not a trait, so that the event loops are compiled only once and a socket
+//! operation costs a branch instead of a virtual call. Both backends run all tasks of an executor on one
+//! thread, in the order in which they were woken, so they batch requests in the same way.
 
-// On io_uring, through glommio.
-mod uring;
-
-// On epoll and threads, through tokio.
-mod epoll;
-
-// Sockets of either.
-mod stream;
-
-// TLS on them.
-pub(crate) mod tls_stream;
-
-// Background threads for one kind of work.
+mod affinity;
 mod blocking;
-
-// A bell between tasks.
-pub(crate) mod notify;
-
-// A thread that wakes an executor without a timer.
+mod blocking_threads;
+mod epoll;
+mod notify;
+mod stream;
+mod system;
+pub(crate) mod tls_stream;
+mod uring;
 pub(crate) mod watchdog;
 
-use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::pin;
-use std::sync::OnceLock;
-use std::task::Poll;
-use std::thread::available_parallelism;
 use std::time::Duration;
 
-pub use blocking::Workers;
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
-pub use stream::{Listener, Stream};
-pub use tls_stream::Secured;
+use futures_lite::future;
 use tuning::profile::Profile;
 
-/// Threads for work that blocks: cold reads, handshakes, passwords, names, JSON, and a few writes at a time.
-pub const BACKGROUND_THREADS: usize =
-    COLD_READS_MAX + HANDSHAKES_MAX + PASSWORDS_MAX + 2 * LOOKUPS_MAX + CONVERSIONS_MAX + 4;
+pub(crate) use affinity::{half_of_processors, reset_affinity, run_off_replica_cpu};
+pub(crate) use blocking::Workers;
+pub(crate) use blocking_threads::{
+    COLD_READS_MAX, CONVERSIONS_MAX, HANDSHAKES_MAX, LOOKUPS_MAX, PASSWORDS_MAX,
+};
+pub(crate) use notify::LocalNotify;
+pub use stream::{Listener, Stream};
+pub use system::random;
+pub(crate) use system::wall_clock;
+pub use tls_stream::Secured;
 
-/// The same beside the state core, for handshakes and files of TLS, and JSON.
-pub const BACKGROUND_THREADS_BESIDE: usize = HANDSHAKES_MAX + CONVERSIONS_MAX;
-
-/// Of the former, cold reads have at most this many.
-pub const COLD_READS_MAX: usize = 8;
-
-/// Handshakes of TLS compute on at most this many, those of clients and of members together.
-pub const HANDSHAKES_MAX: usize = 4;
-
-/// Passwords are hashed and compared on at most this many, a tenth of a second each.
-pub const PASSWORDS_MAX: usize = 2;
-
-/// Long messages become JSON, or are made of it, on at most this many.
-pub const CONVERSIONS_MAX: usize = 2;
-
-/// Name servers are asked on at most this many, once for members that are dialled and once for those that come. One that is
-/// gone takes half a minute to be given up.
-pub const LOOKUPS_MAX: usize = 2;
-
-/// The processors of this process, and how many it may use at a time, asked before its state core took one of them.
-static EVERYWHERE: OnceLock<(CpuSet, usize)> = OnceLock::new();
-
-/// The one that it took.
-static STATE_CPU: OnceLock<usize> = OnceLock::new();
-
-/// The executor that this process runs on. A copy may be kept by whoever needs one; its methods belong on the executor's
-/// own thread.
+/// A handle to the executor of the current thread. It can be copied freely.
+///
+/// Except for [`Runtime::run`] and [`Runtime::run_frontend`], which start an executor, its methods must be
+/// called on an executor's thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Runtime {
-    /// io_uring.
+    /// The io_uring backend.
     Ring,
-    /// epoll.
+    /// The epoll backend, which `--kontiki-driver` calls `portable`.
     Portable,
 }
 
 impl Runtime {
-    /// Runs `main` on this thread to its end, and what it spawns until then.
+    /// Turns the current thread into the replica thread and runs `main` to completion, together with the
+    /// tasks that it spawns. The thread is pinned to a CPU if `profile` names one.
     ///
-    /// Errors: the system does not give what the executor needs.
+    /// # Errors
+    ///
+    /// Fails if the operating system does not provide the resources that the executor needs.
     pub fn run<T>(self, profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
-        if let Ok(all) = sched_getaffinity(None) {
-            EVERYWHERE.get_or_init(|| (all, available_parallelism().map_or(1, Into::into)));
-        }
-        if let Some(cpu) = profile.state_cpu.value {
-            STATE_CPU.get_or_init(|| cpu);
-        }
+        affinity::record(profile.state_cpu.value);
         match self {
             Runtime::Ring => uring::run(profile, main),
             Runtime::Portable => epoll::run(profile, main),
         }
     }
 
-    /// Runs `main` to its end on a thread beside the one of [`Runtime::run`].
-    pub fn run_beside<T>(self, main: impl Future<Output = T>) -> io::Result<T> {
-        run_everywhere();
+    /// Turns the current thread into a frontend thread and runs `main` to completion. The thread may run on
+    /// any CPU of the process.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system does not provide the resources that the executor needs.
+    pub fn run_frontend<T>(self, main: impl Future<Output = T>) -> io::Result<T> {
+        reset_affinity();
         match self {
-            Runtime::Ring => uring::run_beside(main),
-            Runtime::Portable => epoll::run_beside(main),
+            Runtime::Ring => uring::run_frontend(main),
+            Runtime::Portable => epoll::run_frontend(main),
         }
     }
 
-    /// Starts a task that runs until it ends or the process does. It begins after the caller has let go of the thread, and so
-    /// of what it has borrowed.
+    /// Spawns a detached task on this thread.
+    ///
+    /// The task first runs after the caller has yielded, so the caller may hold `RefCell` borrows that the
+    /// task needs.
     pub fn spawn_local(self, task: impl Future<Output = ()> + 'static) {
         match self {
             Runtime::Ring => uring::spawn_local(task),
@@ -116,16 +89,18 @@ impl Runtime {
         }
     }
 
-    /// The same, but io_uring hears before this returns of what the task asks of it first. Until it has waited once, it must not
-    /// need what the caller has borrowed.
-    pub fn spawn_at_once(self, task: impl Future<Output = ()> + 'static) {
+    /// Spawns a detached task and, on io_uring, polls it once before returning, so that its first I/O
+    /// operation starts immediately.
+    ///
+    /// Until its first suspension, the task must not use a `RefCell` that the caller has borrowed.
+    pub fn spawn_eager(self, task: impl Future<Output = ()> + 'static) {
         match self {
-            Runtime::Ring => uring::spawn_at_once(task),
+            Runtime::Ring => uring::spawn_eager(task),
             Runtime::Portable => epoll::spawn_local(task),
         }
     }
 
-    /// Waits. Up to a few milliseconds longer than asked.
+    /// Waits for `time`. The wait can be a few milliseconds longer.
     pub async fn sleep(self, time: Duration) {
         match self {
             Runtime::Ring => uring::sleep(time).await,
@@ -133,19 +108,21 @@ impl Runtime {
         }
     }
 
-    /// Does `work`, or gives up after `time`: then there is no outcome.
+    /// Runs `work` for at most `time`. If it does not finish, it is dropped and the result is `None`.
     pub async fn in_time<T>(self, time: Duration, work: impl Future<Output = T>) -> Option<T> {
-        let (mut work, mut late) = (pin!(work), pin!(self.sleep(time)));
-        poll_fn(|context| match work.as_mut().poll(context) {
-            Poll::Ready(outcome) => Poll::Ready(Some(outcome)),
-            Poll::Pending => late.as_mut().poll(context).map(|()| None),
-        })
-        .await
+        // Pinning here keeps the combinators below from storing further copies of a large future.
+        let work = pin!(work);
+        let expired = async {
+            self.sleep(time).await;
+            None
+        };
+        future::or(async { Some(work.await) }, expired).await
     }
 
-    /// Lets every other ready task run, and those that sockets, disks and threads have made ready. What has more to do
-    /// than one turn of it goes on by this and not by waking itself: else the executor would look at nothing else until
-    /// all of it is done.
+    /// Yields until the other ready tasks have run and the executor has polled for I/O.
+    ///
+    /// A long-running task must use this between steps. A task that only woke itself would keep the executor
+    /// from noticing socket, disk and thread completions until it was done.
     pub async fn yield_to_io(self) {
         match self {
             Runtime::Ring => uring::yield_to_io().await,
@@ -153,7 +130,11 @@ impl Runtime {
         }
     }
 
-    /// Does `work`, which may block, on one of [`BACKGROUND_THREADS`]. A panic there is a panic here.
+    /// Runs `work`, which may block, on the executor's blocking thread pool and returns its result.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `work` panics.
     pub async fn spawn_blocking<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> T {
         match self {
             Runtime::Ring => uring::spawn_blocking(work).await,
@@ -161,7 +142,11 @@ impl Runtime {
         }
     }
 
-    /// Takes a listening socket over.
+    /// Registers a listening socket with this thread's executor.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket cannot be registered with epoll.
     pub fn listen(self, socket: net::listen::Listener) -> io::Result<Listener> {
         match self {
             Runtime::Ring => Ok(Listener::Ring(socket.into_glommio())),
@@ -169,7 +154,12 @@ impl Runtime {
         }
     }
 
-    /// Takes over a connection that was begun. It stands when it can be written to.
+    /// Registers a connecting or connected socket with this thread's executor. The connection is established
+    /// once the stream is writable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket cannot be registered with epoll.
     pub fn dial(self, socket: net::dial::Dialled) -> io::Result<Stream> {
         match self {
             Runtime::Ring => Ok(Stream::Ring(socket.into_glommio())),
@@ -178,64 +168,37 @@ impl Runtime {
     }
 }
 
-/// Half of the processors, and one at least: for what strangers have this process compute.
-pub(crate) fn half_of_processors() -> usize {
-    let all =
-        EVERYWHERE.get().map_or_else(|| available_parallelism().map_or(1, Into::into), |(_, count)| *count);
-    (all / 2).max(1)
-}
-
-/// From here on this thread may run wherever the process may. Threads, and the next life of a process, begin where their maker
-/// may run, and the state core's may have one processor.
-pub(crate) fn run_everywhere() {
-    if let Some((all, _)) = EVERYWHERE.get() {
-        // Where that fails it is late, not wrong.
-        let _ = sched_setaffinity(None, all);
-    }
-}
-
-/// Does `work`, which computes for milliseconds, away from the state core's processor. That one looks idle whenever a write
-/// is with the disk, and the scheduler would not take it back before its next tick.
-pub(crate) fn aside<T>(work: impl FnOnce() -> T) -> T {
-    if let (Some(&(mut others, _)), Some(&taken)) = (EVERYWHERE.get(), STATE_CPU.get()) {
-        others.unset(taken);
-        // It fails where there are no others.
-        let _ = sched_setaffinity(None, &others);
-    }
-    let done = work();
-    run_everywhere();
-    done
-}
-
 #[cfg(test)]
 mod tests {
+    use rustix::thread::{CpuSet, sched_getaffinity};
     use tuning::profile::{Choice, Host, decide};
 
     use super::*;
 
-    fn own() -> CpuSet {
+    fn current_affinity() -> CpuSet {
         sched_getaffinity(None).unwrap()
     }
 
-    /// Eight processors had one that served everybody.
+    /// Regression test: frontend threads inherited the replica thread's affinity, so all ran on one CPU.
     #[test]
-    fn cores_for_clients_may_run_wherever_the_process_may() {
+    fn only_the_replica_thread_is_pinned_to_one_cpu() {
         let host = Host::probe(&std::env::temp_dir());
         for runtime in [Runtime::Portable, Runtime::Ring] {
-            let everywhere = own();
-            let one = (0..CpuSet::MAX_CPU).find(|cpu| everywhere.is_set(*cpu));
+            let all_cpus = current_affinity();
+            let one = (0..CpuSet::MAX_CPU).find(|cpu| all_cpus.is_set(*cpu));
             let profile = Profile { state_cpu: Choice::new(one, "a test"), ..decide(&host, None).unwrap() };
             let ran = std::thread::spawn(move || {
                 runtime.run(&profile, async move {
-                    let beside = std::thread::spawn(move || runtime.run_beside(async { own() }));
-                    let computing = runtime.spawn_blocking(|| aside(own)).await;
-                    assert_eq!(computing.count(), (everywhere.count() - 1).max(1));
-                    (own().count(), beside.join().unwrap().unwrap())
+                    let frontend =
+                        std::thread::spawn(move || runtime.run_frontend(async { current_affinity() }));
+                    let computing = runtime.spawn_blocking(|| run_off_replica_cpu(current_affinity)).await;
+                    assert_eq!(computing.count(), (all_cpus.count() - 1).max(1));
+                    (current_affinity().count(), frontend.join().unwrap().unwrap())
                 })
             });
             match ran.join().unwrap() {
-                Ok((count, beside)) => assert_eq!((count, beside), (1, everywhere), "{runtime:?}"),
-                Err(error) => assert_eq!(runtime, Runtime::Ring, "some hosts refuse io_uring: {error}"),
+                Ok((count, frontend)) => assert_eq!((count, frontend), (1, all_cpus), "{runtime:?}"),
+                Err(error) => assert_eq!(runtime, Runtime::Ring, "only io_uring may be unavailable: {error}"),
             }
         }
     }

@@ -1,30 +1,33 @@
-//! A bell between tasks of one executor: rings are not counted, and none is lost.
+//! Wake-ups between tasks of one thread, without atomic operations.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-/// The bell. One task waits at a time.
+/// A single-threaded notification for one waiting task.
+///
+/// A notification that arrives while no task is waiting is kept for the next wait. Several notifications
+/// before a wait count as one.
 #[derive(Debug, Default)]
-pub struct Wake {
-    rung: Cell<bool>,
+pub(crate) struct LocalNotify {
+    notified: Cell<bool>,
     waiter: RefCell<Option<Waker>>,
 }
 
-impl Wake {
-    /// Wakes whoever waits, or lets the next wait through.
-    pub fn ring(&self) {
-        if !self.rung.replace(true)
+impl LocalNotify {
+    /// Wakes the waiting task, or makes the next call of [`LocalNotify::wait`] return immediately.
+    pub fn notify(&self) {
+        if !self.notified.replace(true)
             && let Some(waiter) = self.waiter.borrow_mut().take()
         {
             waiter.wake();
         }
     }
 
-    /// Waits for a ring since the last wait.
+    /// Waits for a notification and consumes it. Only one task may wait at a time.
     pub async fn wait(&self) {
         poll_fn(|context| {
-            if self.rung.take() {
+            if self.notified.take() {
                 return Poll::Ready(());
             }
             *self.waiter.borrow_mut() = Some(context.waker().clone());
@@ -32,17 +35,4 @@ impl Wake {
         })
         .await
     }
-}
-
-/// Lets every other ready task run first.
-pub async fn yield_once() {
-    let mut yielded = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut yielded, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await
 }

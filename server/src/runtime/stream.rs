@@ -1,4 +1,4 @@
-//! Sockets that listen and sockets that are connected, of either driver.
+//! Listening and connected sockets that work on either I/O backend.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,21 +12,25 @@ use net::dial;
 use socket2::SockRef;
 use tokio::io::{AsyncWrite as _, ReadBuf};
 
-use super::Secured;
+use super::tls_stream::Secured;
 
-/// Takes connections.
+/// A listening socket.
 #[derive(Debug)]
 pub enum Listener {
-    /// Of io_uring, whatever its address is.
+    /// A TCP or Unix socket on the io_uring backend. glommio's TCP type is used for both address families.
     Ring(glommio::net::TcpListener),
-    /// Of epoll.
+    /// A TCP socket on the epoll backend.
     Portable(tokio::net::TcpListener),
-    /// Of epoll, with a name in the file system.
+    /// A Unix socket on the epoll backend.
     PortableUnix(tokio::net::UnixListener),
 }
 
 impl Listener {
-    /// The next connection.
+    /// Waits for the next incoming connection.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `accept(2)`, for example when the process has no free file descriptors.
     pub async fn accept(&self) -> io::Result<Stream> {
         match self {
             Listener::Ring(listener) => Ok(Stream::Ring(listener.accept().await?)),
@@ -36,24 +40,27 @@ impl Listener {
     }
 }
 
-/// A connection. Reads and writes go straight to the socket, and wait only when it would block. Under TLS, what was
-/// written leaves with a flush.
+/// A connected socket, optionally wrapped in TLS.
+///
+/// Reads and writes go directly to the socket and wait only when it would block. With TLS, written data is
+/// buffered until the stream is flushed.
 #[derive(Debug)]
 pub enum Stream {
-    /// Of io_uring, whatever its address is.
+    /// A TCP or Unix socket on the io_uring backend. glommio's TCP type is used for both address families.
     Ring(glommio::net::TcpStream),
-    /// Of epoll.
+    /// A TCP socket on the epoll backend.
     Portable(tokio::net::TcpStream),
-    /// Of epoll, through a name in the file system.
+    /// A Unix socket on the epoll backend.
     PortableUnix(tokio::net::UnixStream),
-    /// Of either, under TLS.
-    Tls(Box<Secured>),
+    /// A TLS session on top of one of the other variants.
+    Tls(Box<Secured<Stream>>),
 }
 
 impl Stream {
-    /// Lets small writes leave at once.
+    /// Sets `TCP_NODELAY`, so that small writes are sent immediately.
     pub fn set_nodelay(&self) {
-        // A socket in the file system knows no delay, and that the peer is gone is found by the first read.
+        // Errors are ignored: the option does not apply to Unix sockets, and the first read detects a
+        // connection that is already closed.
         let _ = match self {
             Stream::Ring(stream) => stream.set_nodelay(true).is_ok(),
             Stream::Portable(stream) => stream.set_nodelay(true).is_ok(),
@@ -62,7 +69,7 @@ impl Stream {
         };
     }
 
-    /// Who is at the other end; none where the transport has no addresses.
+    /// Returns the remote address, or `None` for a Unix socket.
     pub fn peer_addr(&self) -> Option<SocketAddr> {
         match self {
             Stream::Ring(stream) => stream.peer_addr().ok(),
@@ -72,7 +79,7 @@ impl Stream {
         }
     }
 
-    /// The way to the other end and back, where that was measured.
+    /// Returns the kernel's estimate of the round-trip time, or `None` if there is none.
     pub fn round_trip(&self) -> Option<Duration> {
         match self {
             Stream::Ring(stream) => dial::round_trip(stream),
@@ -82,7 +89,8 @@ impl Stream {
         }
     }
 
-    /// The certificate at the other end, if there is TLS and one was asked for. It was verified.
+    /// Returns the peer's verified certificate in DER form, or `None` if the stream does not use TLS or the
+    /// peer presented no certificate.
     pub fn peer_certificate(&self) -> Option<&[u8]> {
         match self {
             Stream::Tls(secured) => secured.peer_certificate(),
@@ -90,31 +98,39 @@ impl Stream {
         }
     }
 
-    /// Closes both directions: whoever reads here finds the end of the stream.
-    pub fn shut(&mut self) {
-        // An error means that the peer was faster.
+    /// Shuts down both directions. A task that is reading from this stream then sees the end of the stream.
+    pub fn shutdown(&mut self) {
+        // An error only means that the peer has already closed the connection.
         let _ = match self {
             Stream::Ring(stream) => {
-                // It never waits.
+                // glommio's `shutdown` always completes on its first poll.
                 pin!(stream.shutdown(Shutdown::Both)).poll(&mut Context::from_waker(Waker::noop())).is_ready()
             }
             Stream::Portable(stream) => SockRef::from(&*stream).shutdown(Shutdown::Both).is_ok(),
             Stream::PortableUnix(stream) => SockRef::from(&*stream).shutdown(Shutdown::Both).is_ok(),
             Stream::Tls(secured) => {
-                secured.say_goodbye();
-                return secured.socket.shut();
+                secured.send_close_notify();
+                return secured.socket.shutdown();
             }
         };
     }
 }
 
 impl Stream {
-    /// Reads once; 0 bytes are the end.
+    /// Reads once into `buffer` and returns the number of bytes read, which is 0 at the end of the stream.
+    ///
+    /// # Errors
+    ///
+    /// Returns socket errors and TLS protocol errors.
     pub async fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         poll_fn(|context| Pin::new(&mut *self).poll_read(context, buffer)).await
     }
 
-    /// Writes all of it.
+    /// Writes all of `bytes` and flushes the stream.
+    ///
+    /// # Errors
+    ///
+    /// Returns socket errors. Some of the bytes may have been sent in that case.
     pub async fn send(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let sent = poll_fn(|context| Pin::new(&mut *self).poll_write(context, bytes)).await?;
@@ -139,7 +155,7 @@ impl AsyncRead for Stream {
     }
 }
 
-/// tokio's way to read, in that of `futures`.
+/// Adapts tokio's `AsyncRead` to the signature of the `futures` trait.
 fn poll_read<S: tokio::io::AsyncRead + Unpin>(
     stream: &mut S,
     context: &mut Context<'_>,

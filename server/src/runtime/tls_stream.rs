@@ -1,8 +1,9 @@
-//! A connection under TLS: bytes of the caller on one side, records on the other.
+//! An established TLS session on a socket. The handshake itself is in `crate::tls`.
 //!
-//! What is written is encrypted at once and leaves with the next flush, or when [`WAITING_MAX`] bytes wait: whatever a
-//! turn has to say is one send. What is received is decrypted within the caller's buffer if that is large, so a receive
-//! may bring as much as without TLS.
+//! Written data is encrypted immediately, but it is sent only on a flush or once [`WRITE_BUFFER_BYTES_MAX`]
+//! bytes are buffered. All output of one event-loop iteration therefore needs a single send. If the caller's
+//! read buffer is large, ciphertext is received into that buffer and decrypted from there, so that one read
+//! can return as much data as it would without TLS.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::pin::Pin;
@@ -11,42 +12,41 @@ use std::task::{Context, Poll, Waker, ready};
 use futures_io::{AsyncRead, AsyncWrite};
 use rustls::Connection;
 
-use super::Stream;
+/// Maximum amount of buffered output. Writes wait while the buffer is full.
+const WRITE_BUFFER_BYTES_MAX: usize = 64 << 10;
 
-/// Output that may wait for the socket; then no more is taken.
-const WAITING_MAX: usize = 64 << 10;
+/// The maximum size of a TLS record, rounded up. A record that an earlier read received in part can add this
+/// much plaintext to the next read.
+const RECORD_BYTES_MAX: usize = 20 << 10;
 
-/// The longest record, rounded up. What came of one before may need so much room besides what is received.
-const RECORD_MAX: usize = 20 << 10;
+/// Minimum size of a read buffer that is also used to receive ciphertext.
+const LARGE_BUFFER_BYTES_MIN: usize = 2 * RECORD_BYTES_MAX;
 
-/// From here on a caller's buffer has room for records as well.
-const ROOMY: usize = 2 * RECORD_MAX;
-
-/// A socket and the session on it, whose handshake is over.
+/// A socket together with a TLS session whose handshake is complete.
 #[derive(Debug)]
-pub struct Secured {
-    pub(super) socket: Stream,
+pub struct Secured<S> {
+    pub(super) socket: S,
     session: Connection,
-    /// A writer waits for the socket.
+    /// Whether a writer is waiting for the socket to become writable.
     blocked: bool,
 }
 
-impl Secured {
-    /// A connection from here on.
-    pub fn new(socket: Stream, mut session: Connection) -> Secured {
-        session.set_buffer_limit(Some(WAITING_MAX));
+impl<S: AsyncRead + AsyncWrite + Unpin> Secured<S> {
+    /// Wraps `socket` in `session`, which must have completed its handshake on that socket.
+    pub fn new(socket: S, mut session: Connection) -> Secured<S> {
+        session.set_buffer_limit(Some(WRITE_BUFFER_BYTES_MAX));
         Secured { socket, session, blocked: false }
     }
 
-    /// The certificate that the peer showed, if it was asked for one.
+    /// Returns the peer's certificate in DER form, or `None` if it presented none.
     pub fn peer_certificate(&self) -> Option<&[u8]> {
         self.session.peer_certificates()?.first().map(AsRef::as_ref)
     }
 
-    /// Says that nothing follows, if the socket takes it now.
-    pub fn say_goodbye(&mut self) {
+    /// Sends a `close_notify` alert if the socket accepts it without blocking.
+    pub fn send_close_notify(&mut self) {
         self.session.send_close_notify();
-        self.answer();
+        self.try_send_control_records();
     }
 
     pub(super) fn poll_read(
@@ -57,21 +57,23 @@ impl Secured {
         loop {
             match self.session.reader().read(buffer) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                // An end without a farewell. Every protocol here knows by itself whether it has heard all.
+                // The peer closed the socket without `close_notify`. This is treated as a normal end of
+                // stream, because every protocol on top detects truncated messages itself.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Poll::Ready(Ok(0)),
                 outcome => return Poll::Ready(outcome),
             }
-            let got = match buffer.len() >= ROOMY {
-                true => ready!(self.receive_much(context, buffer))?,
+            let len = match buffer.len() >= LARGE_BUFFER_BYTES_MIN {
+                true => ready!(self.receive_in_place(context, buffer))?,
                 false => ready!(self.receive(context))?,
             };
-            if got > 0 {
-                return Poll::Ready(Ok(got));
+            if len > 0 {
+                return Poll::Ready(Ok(len));
             }
         }
     }
 
-    /// Receives into the session.
+    /// Reads ciphertext into the session's own buffer. Always reports 0 bytes of plaintext: the caller
+    /// fetches the plaintext from the session afterwards.
     fn receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut socket = Waiting { socket: &mut self.socket, context };
         ready!(or_wait(self.session.read_tls(&mut socket)))?;
@@ -79,24 +81,27 @@ impl Secured {
         Poll::Ready(Ok(0))
     }
 
-    /// Receives into the far end of `buffer` and decrypts into its front; how much came of it.
-    fn receive_much(&mut self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
-        let received = ready!(Pin::new(&mut self.socket).poll_read(context, &mut buffer[RECORD_MAX..]))?;
+    /// Reads ciphertext into `buffer` at offset [`RECORD_BYTES_MAX`] and decrypts it to the start of
+    /// `buffer`. Returns the length of the plaintext.
+    fn receive_in_place(&mut self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        let received =
+            ready!(Pin::new(&mut self.socket).poll_read(context, &mut buffer[RECORD_BYTES_MAX..]))?;
         if received == 0 {
             self.session.read_tls(&mut io::empty())?;
             return Poll::Ready(Ok(0));
         }
-        let (mut from, end) = (RECORD_MAX, RECORD_MAX + received);
+        let (mut from, end) = (RECORD_BYTES_MAX, RECORD_BYTES_MAX + received);
         let mut filled = 0;
         while from < end {
             let taken = self.session.read_tls(&mut &buffer[from..end])?;
             if taken == 0 {
-                // It said goodbye, and goes on talking.
+                // The peer sent data after its `close_notify`. That data is ignored.
                 break;
             }
             from += taken;
             self.process()?;
-            // Never more than what was received and the rest of a record: this does not reach what is yet to be read.
+            // The plaintext is never longer than the ciphertext consumed so far plus one partial record, so
+            // it cannot overwrite ciphertext that is still to be processed.
             match self.session.reader().read(&mut buffer[filled..from]) {
                 Ok(read) => filled += read,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -108,14 +113,15 @@ impl Secured {
 
     fn process(&mut self) -> io::Result<()> {
         let processed = self.session.process_new_packets();
-        // New keys want an answer, mistakes an alert.
-        self.answer();
+        // A key update needs a reply, and a protocol error needs an alert.
+        self.try_send_control_records();
         processed.map(drop).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
-    /// Sends what the session itself has to say, if the socket takes it now: else it leaves with what is written next.
-    fn answer(&mut self) {
-        // A writer that waits must stay the one who is woken.
+    /// Sends the session's own records, such as alerts, if the socket accepts them without blocking.
+    /// Otherwise they are sent with the next write.
+    fn try_send_control_records(&mut self) {
+        // Polling with a no-op waker would replace the waker of a blocked writer.
         if self.session.wants_write() && !self.blocked {
             let _ = self.send(&mut Context::from_waker(Waker::noop()));
             self.blocked = false;
@@ -138,13 +144,13 @@ impl Secured {
     }
 
     pub(super) fn poll_close(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // It is said once, however often this is polled.
+        // rustls queues the alert only once, however often this function is polled.
         self.session.send_close_notify();
         ready!(self.send(context))?;
         Pin::new(&mut self.socket).poll_close(context)
     }
 
-    /// Sends all that waits.
+    /// Sends all buffered records.
     fn send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let sent = send(&mut self.session, &mut self.socket, context);
         self.blocked = sent.is_pending();
@@ -152,10 +158,10 @@ impl Secured {
     }
 }
 
-/// Sends all records that wait in `session`.
+/// Writes all records that are buffered in `session` to `socket`.
 pub(crate) fn send(
     session: &mut Connection,
-    socket: &mut Stream,
+    socket: &mut (impl AsyncWrite + Unpin),
     context: &mut Context<'_>,
 ) -> Poll<io::Result<()>> {
     while session.wants_write() {
@@ -167,13 +173,14 @@ pub(crate) fn send(
     Poll::Ready(Ok(()))
 }
 
-/// A socket as rustls wants it: where it must wait, that is an error.
-pub(crate) struct Waiting<'a, 'c> {
-    pub socket: &'a mut Stream,
+/// Adapts an asynchronous socket to the `Read` and `Write` traits that rustls uses. An operation that would
+/// have to wait fails with `WouldBlock`.
+pub(crate) struct Waiting<'a, 'c, S> {
+    pub socket: &'a mut S,
     pub context: &'a mut Context<'c>,
 }
 
-/// The way back.
+/// Converts a `WouldBlock` error from a [`SyncAdapter`] back to `Poll::Pending`.
 pub(crate) fn or_wait<T>(outcome: io::Result<T>) -> Poll<io::Result<T>> {
     match outcome {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
@@ -181,25 +188,26 @@ pub(crate) fn or_wait<T>(outcome: io::Result<T>) -> Poll<io::Result<T>> {
     }
 }
 
-fn or_fail<T>(outcome: Poll<io::Result<T>>) -> io::Result<T> {
+fn pending_to_would_block<T>(outcome: Poll<io::Result<T>>) -> io::Result<T> {
     match outcome {
         Poll::Ready(outcome) => outcome,
         Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
     }
 }
 
-impl Read for Waiting<'_, '_> {
+impl<S: AsyncRead + Unpin> Read for Waiting<'_, '_, S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        or_fail(Pin::new(&mut *self.socket).poll_read(self.context, buffer))
+        pending_to_would_block(Pin::new(&mut *self.socket).poll_read(self.context, buffer))
     }
 }
 
-impl Write for Waiting<'_, '_> {
+impl<S: AsyncWrite + Unpin> Write for Waiting<'_, '_, S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        or_fail(Pin::new(&mut *self.socket).poll_write(self.context, bytes))
+        pending_to_would_block(Pin::new(&mut *self.socket).poll_write(self.context, bytes))
     }
 
-    /// One send for all of them: a copy costs less than a call of the kernel for each.
+    /// Concatenates the records and sends them together, because a copy is cheaper than one system call per
+    /// record.
     fn write_vectored(&mut self, records: &[IoSlice<'_>]) -> io::Result<usize> {
         match records {
             [record] => self.write(record),

@@ -1,24 +1,27 @@
-//! The executor on io_uring.
+//! The io_uring backend, built on glommio.
 
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_lite::future::yield_now;
 use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
 use tuning::profile::Profile;
 
-use super::{BACKGROUND_THREADS, BACKGROUND_THREADS_BESIDE};
-use crate::runtime::notify::yield_once;
+use super::blocking_threads::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
 
-/// After how long glommio interrupts a round of tasks, to look at the rings. It must not come to that: a timer that fires
-/// before the first task of a round has run makes glommio 0.9 take all of them for done, and sleep (`crate::runtime::watchdog`); and
-/// a thread that shares its processor is easily away for some milliseconds just then. Rounds end by themselves, since
-/// nothing that goes on for long does so without [`yield_to_io`].
-const PREEMPT: Duration = Duration::from_secs(1);
+/// Time after which glommio interrupts a round of ready tasks to poll for I/O.
+///
+/// The value is large so that the timer does not fire in normal operation. If it fires before the first task
+/// of a round has run, glommio 0.9 goes to sleep with tasks still ready (see the `watchdog` module), and a
+/// thread that shares its CPU is easily descheduled for a few milliseconds at that point. Preemption is not
+/// needed, because every long-running task calls [`yield_to_io`].
+const PREEMPT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longer than it usually takes to begin to wait, shorter than a look at the rings.
-const SOON: Duration = Duration::from_micros(2);
+/// Duration of the timer in [`yield_to_io`]. It is longer than it usually takes to poll the timer for the
+/// first time, and shorter than it takes to poll for I/O.
+const YIELD_DELAY: Duration = Duration::from_micros(2);
 
 pub(super) fn run<T>(profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
     let placement = profile.state_cpu.value.map_or(Placement::Unbound, Placement::Fixed);
@@ -26,32 +29,32 @@ pub(super) fn run<T>(profile: &Profile, main: impl Future<Output = T>) -> io::Re
         .name("state")
         .io_memory(profile.io_memory_bytes.value)
         .ring_depth(profile.ring_depth.value)
-        .preempt_timer(PREEMPT)
-        .blocking_thread_pool_placement(PoolPlacement::Unbound(BACKGROUND_THREADS))
+        .preempt_timer(PREEMPT_INTERVAL)
+        .blocking_thread_pool_placement(PoolPlacement::Unbound(REPLICA_POOL_SIZE))
         .make()?;
     Ok(executor.run(main))
 }
 
-/// Runs wherever there is room.
-pub(super) fn run_beside<T>(main: impl Future<Output = T>) -> io::Result<T> {
+/// Runs a frontend thread's executor, which is not pinned to a CPU.
+pub(super) fn run_frontend<T>(main: impl Future<Output = T>) -> io::Result<T> {
     let executor = LocalExecutorBuilder::new(Placement::Unbound)
         .name("front")
         .io_memory(tuning::profile::IO_MEMORY_BYTES_MIN as usize)
-        .preempt_timer(PREEMPT)
-        .blocking_thread_pool_placement(PoolPlacement::Unbound(BACKGROUND_THREADS_BESIDE))
+        .preempt_timer(PREEMPT_INTERVAL)
+        .blocking_thread_pool_placement(PoolPlacement::Unbound(FRONTEND_POOL_SIZE))
         .make()?;
     Ok(executor.run(main))
 }
 
 pub(super) fn spawn_local(task: impl Future<Output = ()> + 'static) {
-    spawn_at_once(async {
-        yield_once().await;
+    spawn_eager(async {
+        yield_now().await;
         task.await;
     });
 }
 
-/// glommio polls a task while it spawns it.
-pub(super) fn spawn_at_once(task: impl Future<Output = ()> + 'static) {
+/// glommio polls a new task once before its `spawn_local` returns.
+pub(super) fn spawn_eager(task: impl Future<Output = ()> + 'static) {
     glommio::spawn_local(task).detach();
 }
 
@@ -59,13 +62,17 @@ pub(super) async fn sleep(time: Duration) {
     glommio::timer::sleep(time).await;
 }
 
-/// Timers are looked at after the rings, so whoever waits for one that is due at once goes on after them.
+/// glommio processes timers after I/O completions, so a task that waits for a very short timer resumes after
+/// the tasks whose I/O has completed.
 pub(super) async fn yield_to_io() {
-    wait_at_least(SOON).await;
+    wait_at_least(YIELD_DELAY).await;
 }
 
-/// The first poll always waits. A timer whose time passed before anybody looked at it would not: this thread was away, or the
-/// clock takes longer than that to be read, each time. So the next one is longer.
+/// Sleeps for at least `time`, and guarantees that the first poll returns `Pending`.
+///
+/// A plain timer does not yield if it expires before its first poll. That happens when the thread is
+/// descheduled, and it happens every time if reading the clock takes longer than `time`. Each retry
+/// therefore doubles the duration.
 async fn wait_at_least(mut time: Duration) {
     let mut has_waited = false;
     while !has_waited {
@@ -89,22 +96,23 @@ mod tests {
     use super::*;
     use std::task::{Context, Waker};
 
-    /// It ended a server that had a hundred clients with long answers, once in ten minutes.
+    /// Regression test: a yield that completed on its first poll stopped the server about once in ten minutes
+    /// when 100 clients were receiving streamed responses.
     #[test]
-    fn whoever_yields_waits_however_late_this_thread_is() {
-        let checked = run_beside(async {
+    fn yield_to_io_is_always_pending_on_its_first_poll() {
+        let checked = run_frontend(async {
             for n in 0..300_000 {
                 let polled = pin!(yield_to_io()).poll(&mut Context::from_waker(Waker::noop()));
-                assert!(polled.is_pending(), "yield {n} went on at once");
+                assert!(polled.is_pending(), "yield {n} completed on its first poll");
             }
         });
-        // Where io_uring is refused there is nothing to check.
+        // The executor fails to start on hosts that block io_uring. There is nothing to check on those.
         drop(checked);
     }
 
-    /// A member whose clock took two microseconds to be read tried the same timer for ever, and served nobody.
+    /// Regression test: on a host where reading the clock took 2 us, the same timer was retried forever.
     #[test]
-    fn a_wait_that_is_shorter_than_a_look_at_the_clock_ends() {
-        drop(run_beside(wait_at_least(Duration::from_nanos(1))));
+    fn wait_shorter_than_a_clock_read_terminates() {
+        drop(run_frontend(wait_at_least(Duration::from_nanos(1))));
     }
 }

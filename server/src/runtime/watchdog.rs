@@ -1,14 +1,15 @@
-//! A thread that wakes an executor which sleeps although it has work; for the driver on io_uring alone.
+//! Wakes the replica thread if its io_uring executor goes to sleep while tasks are ready.
 //!
-//! glommio 0.9 arms its preemption timer, and looks whether it has fired before it runs a task. A thread that loses its
-//! processor in between for longer than the timer runs nothing; it takes that for having nothing to run, and waits in
-//! `io_uring_enter` until a socket or a disk has something to say: for ever, if the timer of the clock was among what it
-//! did not run, or if it was the first task of all. The timer is so long (`crate::runtime`) that only a process that was
-//! stopped as a whole, or its machine, comes to that.
+//! This works around a race in glommio 0.9. The executor arms its preemption timer and checks whether it has
+//! fired before running a task. If the thread is descheduled between the two for longer than the timer, it
+//! runs no task, concludes that it is idle, and blocks in `io_uring_enter` until some I/O completes. If the
+//! timer task or the very first task was among those it skipped, that may never happen. The preemption timer
+//! is set to one second, so this occurs only when the whole process or its machine has been suspended.
 //!
-//! So the clock leaves a beat in an atomic, and a plain thread looks whether it goes on. Where it does not, it sends
-//! this process SIGURG, which nothing else uses and which the kernel gives to the main thread, the executor's: the wait
-//! ends with EINTR, and the executor looks again. A healthy executor never gets one.
+//! The replica thread's timer task increments a counter on every tick, and a separate thread watches it. If
+//! the counter stops, that thread sends `SIGURG` to the process. Nothing else uses this signal, and the
+//! kernel delivers it to the main thread, which is the replica thread. The wait then fails with `EINTR` and
+//! the executor checks its tasks again. An executor that is making progress is never signalled.
 
 use std::io;
 use std::sync::Arc;
@@ -18,67 +19,87 @@ use std::time::Duration;
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::consts::SIGURG;
 
-/// How long a beat may stay away: well within the second for which the process has stood already.
-const PATIENCE: Duration = Duration::from_millis(150);
+/// Time between two checks of the counter. It is short compared with the stall of at least one second that
+/// causes the problem.
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Counts the turns of a clock. Relaxed: the count orders nothing, it only moves.
+/// A counter of timer ticks. Relaxed ordering is enough, because the watchdog only checks that it changes.
 #[derive(Clone, Debug, Default)]
-pub struct Beat(Arc<AtomicU64>);
+pub struct WatchdogTick(Arc<AtomicU64>);
 
-impl Beat {
-    /// The clock has come round.
-    pub fn beat(&self) {
+impl WatchdogTick {
+    /// Records that the timer task has run.
+    pub fn record(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// Starts the thread, for an executor on the main thread that will be run next. The thread ends when the last copy of
-/// the beat is gone.
-pub fn start() -> io::Result<Beat> {
+/// Starts the watchdog thread for an executor that is about to run on the main thread. The thread exits when
+/// the last clone of the returned counter is dropped.
+///
+/// # Errors
+///
+/// Fails if the signal handler cannot be installed or the thread cannot be started.
+pub fn start() -> io::Result<WatchdogTick> {
     start_with(Arc::new(AtomicBool::new(false)))
 }
 
-/// `woken` is set by each signal.
-fn start_with(woken: Arc<AtomicBool>) -> io::Result<Beat> {
-    // A signal that is only ignored interrupts nothing, so there must be a handler, whatever it does.
+/// Starts the watchdog with a signal handler that sets `woken`.
+fn start_with(woken: Arc<AtomicBool>) -> io::Result<WatchdogTick> {
+    // An ignored signal does not interrupt a system call, so a handler is required even if it does nothing.
     signal_hook::flag::register(SIGURG, woken)?;
-    let beats = Arc::new(AtomicU64::new(0));
-    let seen_by_thread = Arc::downgrade(&beats);
+    let ticks = Arc::new(AtomicU64::new(0));
+    let watched = Arc::downgrade(&ticks);
     std::thread::Builder::new().name("pulse".into()).spawn(move || {
-        let mut seen = u64::MAX;
+        let mut detector = StallDetector::default();
         loop {
-            std::thread::sleep(PATIENCE);
-            let Some(beats) = seen_by_thread.upgrade() else { return };
-            let now = beats.load(Ordering::Relaxed);
-            if now == seen {
-                // A process may always signal itself.
+            std::thread::sleep(WATCHDOG_INTERVAL);
+            let Some(ticks) = watched.upgrade() else { return };
+            if detector.is_stalled(&ticks) {
+                // This cannot fail: a process is always allowed to signal itself.
                 let _ = kill_process(getpid(), Signal::URG);
             }
-            seen = now;
         }
     })?;
-    Ok(Beat(beats))
+    Ok(WatchdogTick(ticks))
+}
+
+/// Remembers the counter's value at the previous check.
+#[derive(Default)]
+struct StallDetector(Option<u64>);
+
+impl StallDetector {
+    /// Returns whether `ticks` is unchanged since the previous call.
+    fn is_stalled(&mut self, ticks: &AtomicU64) -> bool {
+        let current = ticks.load(Ordering::Relaxed);
+        self.0.replace(current) == Some(current)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Instant;
 
     #[test]
-    fn a_signal_comes_when_the_beat_stays_away_and_not_before() {
+    fn stall_is_detected_only_when_the_counter_stops() {
+        let (tick, mut detector) = (WatchdogTick::default(), StallDetector::default());
+        for _ in 0..3 {
+            assert!(!detector.is_stalled(&tick.0), "an advancing counter was reported as stalled");
+            tick.record();
+        }
+        assert!(!detector.is_stalled(&tick.0));
+        assert!(detector.is_stalled(&tick.0));
+    }
+
+    #[test]
+    fn stalled_counter_raises_the_signal() {
         let woken = Arc::new(AtomicBool::new(false));
-        let beat = start_with(Arc::clone(&woken)).unwrap();
-        let begun = Instant::now();
-        while begun.elapsed() < PATIENCE * 3 {
-            beat.beat();
+        let _tick = start_with(Arc::clone(&woken)).unwrap();
+        // The bound on the number of attempts only keeps a broken watchdog from hanging the test run.
+        let is_woken = |_| {
             std::thread::sleep(Duration::from_millis(5));
-        }
-        assert!(!woken.load(Ordering::Relaxed), "a beating clock was interrupted");
-        // Nothing beats from here on.
-        while !woken.load(Ordering::Relaxed) {
-            assert!(begun.elapsed() < Duration::from_secs(20), "no signal");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+            woken.load(Ordering::Relaxed)
+        };
+        assert!((0..12_000).any(is_woken), "the watchdog did not send SIGURG");
     }
 }

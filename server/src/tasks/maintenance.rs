@@ -1,68 +1,76 @@
-//! What the member does unasked: automatic compaction, and telling of compactions that are through.
+//! The task that runs automatic compactions, and logs when any compaction has finished.
+//!
+//! A compaction takes effect as soon as it is applied, but its space is reclaimed gradually in the
+//! background. It counts as finished when that is complete.
 
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
+use engine::replica::Replica;
 use engine::types::Revision;
 
+use super::auto_compaction::{Compactor, CompactorInput};
+use super::internal_calls::InternalCalls;
 use crate::config::AutoCompaction;
-use crate::tasks::auto_compaction::{Compactor, Facts};
-use crate::threads::replica::Node;
+use crate::context::ThreadContext;
 
-/// Compactions whose reclaim is under way.
-#[derive(Debug)]
-struct Through {
-    told: Revision,
-    /// The newest compaction and when it was seen first.
-    begun: Option<(Revision, Instant)>,
+/// Checks on every timer tick whether a compaction is due or has finished. Never returns.
+pub(crate) async fn run(
+    context: Rc<ThreadContext<Replica>>,
+    calls: Rc<InternalCalls>,
+    config: AutoCompaction,
+) {
+    let input = || {
+        let replica = &context.state.borrow().store;
+        CompactorInput {
+            revision: replica.store().published().1.revision,
+            is_leader: replica.raft().is_leader(),
+        }
+    };
+    let mut compactor = Compactor::new(config, Instant::now(), input().revision);
+    let last_finished = context.state.borrow().store.store().published().1.compacted;
+    let mut progress = CompactionProgress { last_finished, in_progress: None };
+    loop {
+        context.next_tick().await;
+        if let Some(revision) = compactor.poll(Instant::now(), input(), &context.log) {
+            let outcome = calls.compact(revision).await;
+            compactor.on_done(Instant::now(), outcome, &context.log);
+        }
+        progress.report_if_finished(&context);
+    }
 }
 
-impl Node {
-    /// Goes on for as long as the process lives.
-    pub async fn run_upkeep(self: Rc<Node>, config: AutoCompaction) {
-        let facts = self.facts();
-        let mut compactor = Compactor::new(config, Instant::now(), facts.revision);
-        let told = self.cores.borrow().replica.store().published().1.compacted;
-        let mut through = Through { told, begun: None };
-        loop {
-            self.tick().await;
-            let facts = self.facts();
-            if let Some(revision) = compactor.poll(Instant::now(), facts, &self.log) {
-                let outcome = self.compact_outside(revision).await;
-                compactor.on_done(Instant::now(), outcome, &self.log);
-            }
-            self.tell_of_compactions(&mut through);
-        }
-    }
+/// Follows one compaction at a time, automatic or not, until its space has been reclaimed.
+#[derive(Debug)]
+struct CompactionProgress {
+    /// The revision of the last compaction that was reported, or the compacted revision at startup.
+    last_finished: Revision,
+    /// The revision of the compaction that is being followed, and the time at which it was first seen.
+    in_progress: Option<(Revision, Instant)>,
+}
 
-    fn facts(&self) -> Facts {
-        let cores = self.cores.borrow();
-        let revision = cores.replica.store().published().1.revision;
-        Facts { revision, leads: cores.replica.raft().is_leader() }
-    }
-
-    /// Logs and counts a compaction when its space is given back.
-    fn tell_of_compactions(&self, through: &mut Through) {
-        let cores = self.cores.borrow();
-        let replica = &cores.replica;
+impl CompactionProgress {
+    fn report_if_finished(&mut self, context: &ThreadContext<Replica>) {
+        let replica = &context.state.borrow().store;
         let compacted = replica.store().published().1.compacted;
-        let begun = match through.begun {
-            Some(begun) => begun,
-            None if compacted > through.told => *through.begun.insert((compacted, Instant::now())),
+        let (revision, started_at) = match self.in_progress {
+            Some(compaction) => compaction,
+            None if compacted > self.last_finished => *self.in_progress.insert((compacted, Instant::now())),
             None => return,
         };
-        if !replica.is_reclaimed(begun.0) {
+        if !replica.is_reclaimed(revision) {
             return;
         }
-        (through.told, through.begun) = (begun.0, None);
-        let took = begun.1.elapsed();
-        self.metrics.compaction_duration.observe(took.as_secs_f64() * 1000.0);
-        let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        self.metrics.compaction_last.set(since_epoch.map_or(0.0, |since| since.as_secs() as f64));
-        self.log.info(
+        (self.last_finished, self.in_progress) = (revision, None);
+        let (took, metrics) = (started_at.elapsed(), &context.metrics.shared);
+        metrics.compaction_duration.observe(took.as_secs_f64() * 1000.0);
+        metrics
+            .compaction_last
+            .set(SystemTime::UNIX_EPOCH.elapsed().map_or(0.0, |since| since.as_secs() as f64));
+        context.log.info(
             "finished scheduled compaction",
             &[
-                ("compact-revision", &begun.0.0),
+                ("compact-revision", &revision.0),
                 ("took", &took),
                 ("current-db-size-bytes", &replica.db_size()),
                 ("current-db-size-in-use-bytes", &replica.db_size_in_use()),

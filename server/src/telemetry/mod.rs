@@ -1,16 +1,14 @@
-//! REWRITE: describe this module.
+//! Logs and metrics.
+//!
+//! [`logging`] writes log messages in etcd's format, and `metrics` exports Prometheus metrics under etcd's
+//! names. The state machines neither log nor export anything themselves, so the other modules derive
+//! messages from their state: `cluster_events` for leader changes, alarms and membership, and
+//! `slow_requests` for slow calls. `status` defines the summary of the replica that health checks and
+//! metrics read, and `rate_limit` keeps repeated warnings from flooding the log.
 
-// Log lines.
-pub mod logging;
-
-// Numbers for Prometheus.
-pub mod metrics;
-
-// Lines about leaders, alarms, members and a full disk.
 pub(crate) mod cluster_events;
-
-// Lines about requests that took long.
-pub(crate) mod slow_requests;
-
-// Lines about clients that a limit turned away.
+pub mod logging;
+pub(crate) mod metrics;
 pub(crate) mod rate_limit;
+pub(crate) mod slow_requests;
+pub(crate) mod status;

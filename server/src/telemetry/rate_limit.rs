@@ -1,79 +1,124 @@
-//! Lines about clients that a limit turned away: one for each kind of limit and span, however many clients there are.
+//! Rate limiting for repeated log messages, and the warning that is logged for rejected connections.
 //!
-//! A flood must not become a flood of log lines. So each kind speaks once a minute, naming the client that met it
-//! first, and how many times it was met in silence before.
+//! A flood of bad connections must not cause a flood of log messages. Each kind of message is therefore
+//! logged at most once a minute, together with the number of occurrences that were suppressed since the last
+//! time.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use net::h2::abuse;
 
-use crate::telemetry::logging::Logger;
+use super::logging::Logger;
 
-/// A kind of complaint is logged at most this often.
+/// Minimum time between two log messages with the same key.
 pub const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What was complained of lately. Kinds are literals in the code, so there are few.
-#[derive(Debug, Default)]
-pub struct Complaints(BTreeMap<&'static str, Kind>);
+/// Number of keys that a [`LogRateLimiter`] tracks by default.
+const KEYS_MAX: usize = 256;
 
+/// Allows one log message per key in each [`LOG_REPEAT_INTERVAL`].
+///
+/// The number of keys is bounded. While that many keys have been logged within the interval, messages for
+/// other keys are suppressed and not counted.
 #[derive(Debug)]
-struct Kind {
-    logged_at: Instant,
-    silent: u64,
+pub(crate) struct LogRateLimiter<K> {
+    keys: BTreeMap<K, LastMessage>,
+    keys_max: usize,
 }
 
-impl Complaints {
-    /// A client met the limit `kind`. If it is to be logged: how many times it was met in silence since the last line.
-    fn note(&mut self, now: Instant, kind: &'static str) -> Option<u64> {
-        match self.0.get_mut(kind) {
-            Some(known) if now < known.logged_at + COMPLAINT_INTERVAL => {
-                known.silent += 1;
-                None
-            }
-            known => {
-                let silent = known.map_or(0, |known| known.silent);
-                self.0.insert(kind, Kind { logged_at: now, silent: 0 });
-                Some(silent)
-            }
-        }
+#[derive(Debug)]
+struct LastMessage {
+    logged_at: Instant,
+    suppressed: u64,
+}
+
+impl<K: Ord> Default for LogRateLimiter<K> {
+    fn default() -> Self {
+        LogRateLimiter::new(KEYS_MAX)
+    }
+}
+
+impl<K: Ord> LogRateLimiter<K> {
+    /// Creates a limiter that allows messages for at most `keys_max` different keys per interval.
+    pub fn new(keys_max: usize) -> Self {
+        LogRateLimiter { keys: BTreeMap::new(), keys_max }
     }
 
-    /// Logs that a client met a limit, unless that was said not long ago.
-    pub fn log(&mut self, log: &Logger, now: Instant, kind: &'static str, remote: Option<SocketAddr>) {
-        let Some(silent) = self.note(now, kind) else { return };
+    /// Records an occurrence of `key`. Returns `None` if its message must be suppressed, and otherwise the
+    /// number of occurrences that were suppressed since its previous message.
+    pub fn check(&mut self, now: Instant, key: K) -> Option<u64> {
+        let is_recent = |last: &LastMessage| now < last.logged_at + COMPLAINT_INTERVAL;
+        let suppressed = match self.keys.get_mut(&key) {
+            Some(last) if is_recent(last) => {
+                last.suppressed += 1;
+                return None;
+            }
+            last => last.map_or(0, |last| last.suppressed),
+        };
+        if self.keys.len() >= self.keys_max {
+            self.keys.retain(|_, last| is_recent(last));
+        }
+        (self.keys.len() < self.keys_max).then(|| {
+            self.keys.insert(key, LastMessage { logged_at: now, suppressed: 0 });
+            suppressed
+        })
+    }
+}
+
+/// Rejection reason: the connection limit has been reached.
+pub(crate) const TOO_MANY_CONNECTIONS: &str = "too many connections";
+
+/// Rejection reason: the connection uses a protocol that its port does not serve.
+pub(crate) const UNKNOWN_PROTOCOL: &str = "unknown protocol";
+
+/// Rejection reason: a message from another member could not be decoded.
+pub(crate) const MALFORMED_PEER_MESSAGE: &str = "malformed peer message";
+
+/// Logs a rate-limited warning when a connection or request is rejected.
+#[derive(Debug)]
+pub(crate) struct RejectionLog {
+    log: Logger,
+    /// Keyed by reason. Reasons are string literals, so there are only a few.
+    limiter: RefCell<LogRateLimiter<&'static str>>,
+}
+
+impl RejectionLog {
+    pub fn new(log: Logger) -> RejectionLog {
+        RejectionLog { log, limiter: RefCell::default() }
+    }
+
+    /// Logs that `remote` was rejected for `reason`, unless the same reason was logged recently. `reason` is
+    /// one of the constants of this module or a limit name from `net::h2::abuse`.
+    pub fn record(&self, reason: &'static str, remote: Option<SocketAddr>) {
+        let Some(suppressed) = self.limiter.borrow_mut().check(Instant::now(), reason) else { return };
         let remote = remote.map_or_else(|| "unknown".to_owned(), |remote| remote.to_string());
-        log.warn(
-            "turned a client away",
+        self.log.warn(
+            "rejected a client",
             &[
                 ("remote-addr", &remote),
-                ("reason", &kind),
-                ("not-logged-before", &silent),
-                ("cure", &cure(kind)),
+                ("reason", &reason),
+                ("not-logged-before", &suppressed),
+                ("cure", &remedy(reason)),
             ],
         );
     }
 }
 
-/// The connection limit was met.
-pub const TOO_MANY_CONNECTIONS: &str = "too many connections";
-/// A connection said neither HTTP/2 nor HTTP/1.
-pub const UNKNOWN_PROTOCOL: &str = "unknown protocol";
-
-/// What a member said makes no sense.
-pub const UNREADABLE_MESSAGE: &str = "unreadable message of a member";
-
-fn cure(kind: &str) -> &'static str {
-    match kind {
+fn remedy(reason: &str) -> &'static str {
+    match reason {
         TOO_MANY_CONNECTIONS => {
-            "raise the limit of open files (ulimit -n, LimitNOFILE), or find who opens so many"
+            "raise the open file limit (ulimit -n, LimitNOFILE), or find the client that opens \
+             so many connections"
         }
-        UNKNOWN_PROTOCOL => "the client speaks TLS to a plain port, or another protocol",
-        UNREADABLE_MESSAGE => {
-            "update the older of both members; if they are alike, the network changes bytes"
+        UNKNOWN_PROTOCOL => "check that the client is not using TLS on a plaintext port, or another protocol",
+        MALFORMED_PEER_MESSAGE => {
+            "upgrade the older of the two members; if both run the same version, \
+             check the network for corruption"
         }
-        kind => abuse::cure(kind),
+        reason => abuse::cure(reason),
     }
 }
 
@@ -82,16 +127,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_speaks_once_a_span() {
+    fn each_key_is_logged_once_per_interval_with_its_suppressed_count() {
         let start = Instant::now();
-        let mut complaints = Complaints::default();
-        // (seconds, kind) -> the count that goes with a line, if there is one.
-        let mut check = |seconds: u64, kind, expected: Option<u64>| {
-            assert_eq!(
-                complaints.note(start + Duration::from_secs(seconds), kind),
-                expected,
-                "{seconds} {kind}"
-            );
+        let mut limiter = LogRateLimiter::default();
+        let mut check = |seconds: u64, key, expected: Option<u64>| {
+            assert_eq!(limiter.check(start + Duration::from_secs(seconds), key), expected, "{seconds} {key}");
         };
         check(0, "a", Some(0));
         check(1, "a", None);
@@ -100,5 +140,13 @@ mod tests {
         check(60, "a", Some(2));
         check(61, "a", None);
         check(200, "b", Some(0));
+    }
+
+    #[test]
+    fn number_of_keys_per_interval_is_bounded() {
+        let (start, mut limiter) = (Instant::now(), LogRateLimiter::new(8));
+        for now in [start, start + COMPLAINT_INTERVAL] {
+            assert_eq!((0..100).filter(|key| limiter.check(now, *key).is_some()).count(), 8);
+        }
     }
 }

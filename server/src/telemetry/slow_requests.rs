@@ -1,20 +1,22 @@
-//! Lines about requests that took long, and what the server was doing meanwhile.
+//! Logs slow requests, with a breakdown of where the time went.
 //!
-//! Two of etcd's lines, with its keys: `apply request took too long` for KV requests over `--warning-apply-duration`, and
-//! `request stats` for any unary request over `--warning-unary-request-duration`. One line for a request, and at most
-//! [`LINES_MAX`] a second: what a stalled disk makes slow is slow for all at once.
+//! There are two messages, both with etcd's text and keys: `apply request took too long` for KV requests that
+//! exceed `--warning-apply-duration`, and `request stats` for any unary request that exceeds
+//! `--warning-unary-request-duration`. A request is logged at most once. Because a stalled disk delays all
+//! requests together, at most [`MESSAGES_PER_SECOND_MAX`] are logged per second.
 //!
-//! A line says how long the request spent in each stage, as far as it came:
+//! Each message gives the time spent in every stage that the request reached:
 //!
-//! | stage | until |
+//! | stage | ends when |
 //! |---|---|
-//! | `queued` | a write is handed to the log; a read has what it waited for: its index, or something cold |
-//! | `logged` | the write is durable; the wait for the blocks before its own included |
-//! | `applied`, of a read `read` | its answer is made |
-//! | `sent` | the last of it is with the socket |
+//! | `queued` | a write is handed to the WAL, or a read has its read index and any uncached data |
+//! | `logged` | the write is durable, which includes waiting for earlier WAL blocks |
+//! | `applied` (writes), `read` (reads) | the response has been built |
+//! | `sent` | the last byte of the response has been written to the socket |
 //!
-//! Stages are as long as the turns tell that noticed their ends. Log writes and turns that took long themselves are
-//! remembered, and a line names the longest of each that fell into the request's time: whose fault it was.
+//! The end of a stage is the time of the event-loop iteration that noticed it. To help identify the cause,
+//! the message also gives the longest WAL write and the longest iteration that ended while the request was in
+//! progress.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -25,68 +27,77 @@ use net::api::route::{Kind, Method, ROUTES};
 use net::grpc::Code;
 use net::grpc::stats::Ended;
 
-use crate::telemetry::logging::{Logger, Value};
+use super::logging::{Logger, Value};
 
-/// Lines a second.
-const LINES_MAX: u32 = 10;
-/// What takes shorter explains no slow request.
-const LONG_MIN: Duration = Duration::from_millis(10);
-/// Of each kind, so many are remembered.
-const LONG_KEPT_MAX: usize = 128;
+/// Maximum number of slow requests that one thread logs per second.
+const MESSAGES_PER_SECOND_MAX: u32 = 10;
+/// WAL writes and iterations that are shorter than this cannot explain a slow request and are not recorded.
+const SLOW_OPERATION_MIN: Duration = Duration::from_millis(10);
+/// Number of slow WAL writes, and of slow iterations, that are remembered.
+const SLOW_OPERATIONS_KEPT: usize = 128;
 
-/// What took long lately.
-#[derive(Debug, Default)]
-pub struct Slowness {
-    apply_max: Cell<Duration>,
-    unary_max: Cell<Duration>,
-    log_writes: Long,
-    turns: Long,
-    second: Cell<Option<Instant>>,
-    lines: Cell<u32>,
-    silent: Cell<u64>,
+/// The durations above which a request is logged.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SlowThresholds {
+    /// The threshold for KV requests (`--warning-apply-duration`).
+    pub apply: Duration,
+    /// The threshold for all unary requests (`--warning-unary-request-duration`).
+    pub unary: Duration,
 }
 
-impl Slowness {
-    /// Sets what is slow.
-    pub fn set(&self, apply_max: Duration, unary_max: Duration) {
-        self.apply_max.set(apply_max);
-        self.unary_max.set(unary_max);
+/// The slow request log of one thread.
+#[derive(Debug, Default)]
+pub(crate) struct SlowRequestLog {
+    thresholds: SlowThresholds,
+    wal_writes: SlowOperations,
+    iterations: SlowOperations,
+    /// The start of the current one-second window of the rate limit.
+    window_start: Cell<Option<Instant>>,
+    logged_in_window: Cell<u32>,
+    suppressed: Cell<u64>,
+}
+
+impl SlowRequestLog {
+    /// Creates a log that reports requests above `thresholds`.
+    pub fn new(thresholds: SlowThresholds) -> SlowRequestLog {
+        SlowRequestLog { thresholds, ..SlowRequestLog::default() }
     }
 
-    /// A block of the log took so long to be durable.
-    pub fn on_log_write(&self, ended: Instant, took: Duration) {
-        self.log_writes.note(ended, took);
+    /// Records the duration of a WAL write or sync.
+    pub fn on_wal_write(&self, ended: Instant, took: Duration) {
+        self.wal_writes.record(ended, took);
     }
 
-    /// A turn, in which requests are applied and answered, took so long.
-    pub fn on_turn(&self, ended: Instant, took: Duration) {
-        self.turns.note(ended, took);
+    /// Records the duration of an event-loop iteration.
+    pub fn on_iteration(&self, ended: Instant, took: Duration) {
+        self.iterations.record(ended, took);
     }
 
-    /// Logs a call that is over, if it was slow. True if it counts as a slow apply.
-    pub fn log(&self, log: &Logger, now: Instant, ended: &Ended) -> bool {
-        let took = now.saturating_duration_since(ended.begun);
-        if took <= self.apply_max.get() && took <= self.unary_max.get() {
+    /// Logs a completed call if it was slow. Returns `true` if it counts as a slow apply, even if the rate
+    /// limit suppressed the message.
+    pub fn log(&self, log: &Logger, now: Instant, call: &Ended) -> bool {
+        let took = now.saturating_duration_since(call.begun);
+        if took <= self.thresholds.apply && took <= self.thresholds.unary {
             return false;
         }
-        let route = &ROUTES[usize::from(ended.method.0)];
+        let route = &ROUTES[usize::from(call.method.0)];
         if route.kind != Kind::Unary {
             return false;
         }
-        let is_apply = matches!(route.method, Method::Kv(_)) && took > self.apply_max.get();
-        let is_unary = took > self.unary_max.get();
-        if !(is_apply || is_unary) || !self.admits(now) {
+        let is_apply = matches!(route.method, Method::Kv(_)) && took > self.thresholds.apply;
+        let is_unary = took > self.thresholds.unary;
+        if !(is_apply || is_unary) || !self.may_log(now) {
             return is_apply;
         }
         let is_range = matches!(route.method, Method::Kv(KvMethod::Range));
-        let stages = stages(ended, is_range, now);
-        let log_write = self.log_writes.longest_since(ended.begun);
-        let turn = self.turns.longest_since(ended.begun);
-        let silent = self.silent.take();
-        let code = format!("{:?}", ended.code);
-        let (apply_max, request_bytes) = (self.apply_max.get(), ended.request_bytes as u64);
+        let stages = stages(call, is_range, now);
+        let wal_write = self.wal_writes.longest_since(call.begun);
+        let iteration = self.iterations.longest_since(call.begun);
+        let suppressed = self.suppressed.take();
+        let code = format!("{:?}", call.code);
+        let (apply_max, request_bytes) = (self.thresholds.apply, call.request_bytes as u64);
         let prefix = if is_range { "read-only range " } else { "" };
-        let request = format!("{} size:{}", route.path, ended.request_bytes);
+        let request = format!("{} size:{}", route.path, call.request_bytes);
         let (text, mut fields): (_, Vec<(&str, &dyn Value)>) = match is_apply {
             true => (
                 "apply request took too long",
@@ -110,36 +121,37 @@ impl Slowness {
         };
         fields.extend(stages.iter().map(|(name, time)| (*name, time as &dyn Value)));
         fields.extend([
-            ("longest-log-write", &log_write as &dyn Value),
-            ("longest-turn", &turn),
-            ("not-logged-before", &silent),
+            ("longest-log-write", &wal_write as &dyn Value),
+            ("longest-turn", &iteration),
+            ("not-logged-before", &suppressed),
         ]);
         log.warn(text, &fields);
         is_apply
     }
 
-    /// Whether this second has a line left.
-    fn admits(&self, now: Instant) -> bool {
-        if self.second.get().is_none_or(|second| now >= second + Duration::from_secs(1)) {
-            self.second.set(Some(now));
-            self.lines.set(0);
+    /// Counts a message against the limit for the current second, and returns whether it may be logged.
+    fn may_log(&self, now: Instant) -> bool {
+        if self.window_start.get().is_none_or(|start| now >= start + Duration::from_secs(1)) {
+            self.window_start.set(Some(now));
+            self.logged_in_window.set(0);
         }
-        let admitted = self.lines.get() < LINES_MAX;
+        let admitted = self.logged_in_window.get() < MESSAGES_PER_SECOND_MAX;
         if admitted {
-            self.lines.set(self.lines.get() + 1);
+            self.logged_in_window.set(self.logged_in_window.get() + 1);
         } else {
-            self.silent.set(self.silent.get() + 1);
+            self.suppressed.set(self.suppressed.get() + 1);
         }
         admitted
     }
 }
 
-/// How long a call that is over spent in each of its stages; the last one is where it ended.
-fn stages(ended: &Ended, is_range: bool, now: Instant) -> Vec<(&'static str, Duration)> {
-    let marks = ended.stages;
-    let is_write = marks.durable.is_some() || (!is_range && ended.code != Code::Ok);
-    // A read that waited for nothing went on at once.
-    let started = marks.started.or((!is_write).then_some(ended.begun));
+/// Returns the time that a completed call spent in each stage. The last stage listed is the one in which the
+/// call ended.
+fn stages(call: &Ended, is_range: bool, now: Instant) -> Vec<(&'static str, Duration)> {
+    let marks = call.stages;
+    let is_write = marks.durable.is_some() || (!is_range && call.code != Code::Ok);
+    // A read that did not have to wait has no start mark and spent no time queued.
+    let started = marks.started.or((!is_write).then_some(call.begun));
     let mut ends = vec![("queued", started)];
     if is_write {
         ends.extend([("logged", marks.durable), ("applied", marks.answered)]);
@@ -147,7 +159,7 @@ fn stages(ended: &Ended, is_range: bool, now: Instant) -> Vec<(&'static str, Dur
         ends.push(("read", marks.answered));
     }
     ends.push(("sent", Some(now)));
-    let mut from = ended.begun;
+    let mut from = call.begun;
     let mut stages = Vec::new();
     for (name, end) in ends {
         let until = end.unwrap_or(now);
@@ -160,28 +172,30 @@ fn stages(ended: &Ended, is_range: bool, now: Instant) -> Vec<(&'static str, Dur
     stages
 }
 
-/// What took long lately, by its end.
+/// The end time and duration of recent slow operations, oldest first.
 #[derive(Debug, Default)]
-struct Long(RefCell<VecDeque<(Instant, Duration)>>);
+struct SlowOperations(RefCell<VecDeque<(Instant, Duration)>>);
 
-impl Long {
-    fn note(&self, ended: Instant, took: Duration) {
-        if took < LONG_MIN {
+impl SlowOperations {
+    fn record(&self, ended: Instant, took: Duration) {
+        if took < SLOW_OPERATION_MIN {
             return;
         }
-        let mut long = self.0.borrow_mut();
-        if long.len() == LONG_KEPT_MAX {
-            long.pop_front();
+        let mut operations = self.0.borrow_mut();
+        if operations.len() == SLOW_OPERATIONS_KEPT {
+            operations.pop_front();
         }
-        long.push_back((ended, took));
+        operations.push_back((ended, took));
     }
 
-    /// The longest that ended after `begun`; zero if all were short.
-    fn longest_since(&self, begun: Instant) -> Duration {
-        let long = self.0.borrow();
-        long.iter()
+    /// Returns the longest duration among the operations that ended at or after `start`, or zero if there are
+    /// none.
+    fn longest_since(&self, start: Instant) -> Duration {
+        let operations = self.0.borrow();
+        operations
+            .iter()
             .rev()
-            .take_while(|(ended, _)| *ended >= begun)
+            .take_while(|(ended, _)| *ended >= start)
             .map(|(_, took)| *took)
             .max()
             .unwrap_or_default()
@@ -195,24 +209,24 @@ mod tests {
     use net::grpc::stats::Stages;
 
     #[test]
-    fn the_longest_in_the_time_of_a_request_is_found() {
+    fn longest_operation_during_a_request_is_reported() {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
-        let long = Long::default();
+        let operations = SlowOperations::default();
         for (ended, took) in [(1, 500), (2, 30), (3, 40), (4, 5)] {
-            long.note(start + second * ended, Duration::from_millis(took));
+            operations.record(start + second * ended, Duration::from_millis(took));
         }
         for (begun, expected) in [(0, 500), (2, 40), (3, 40), (4, 0)] {
-            let longest = long.longest_since(start + second * begun);
+            let longest = operations.longest_since(start + second * begun);
             assert_eq!(longest, Duration::from_millis(expected), "since {begun}");
         }
-        for _ in 0..2 * LONG_KEPT_MAX {
-            long.note(start, second);
+        for _ in 0..2 * SLOW_OPERATIONS_KEPT {
+            operations.record(start, second);
         }
-        assert_eq!(long.0.borrow().len(), LONG_KEPT_MAX);
+        assert_eq!(operations.0.borrow().len(), SLOW_OPERATIONS_KEPT);
     }
 
     #[test]
-    fn stages_add_up_to_the_whole_time() {
+    fn stage_durations_add_up_to_the_total() {
         let begun = Instant::now();
         let at = |ms: Option<u64>| ms.map(|ms| begun + Duration::from_millis(ms));
         let check = |marks: [Option<u64>; 3], is_range, code, expected: &[(&str, u64)]| {
@@ -236,13 +250,13 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_limited_by_the_second() {
+    fn messages_are_limited_per_second() {
         let start = Instant::now();
-        let slowness = Slowness::default();
-        let admitted = |now| (0..25).filter(|_| slowness.admits(now)).count() as u32;
-        assert_eq!(admitted(start), LINES_MAX);
-        assert_eq!(slowness.silent.get(), u64::from(25 - LINES_MAX));
+        let slow_requests = SlowRequestLog::default();
+        let admitted = |now| (0..25).filter(|_| slow_requests.may_log(now)).count() as u32;
+        assert_eq!(admitted(start), MESSAGES_PER_SECOND_MAX);
+        assert_eq!(slow_requests.suppressed.get(), u64::from(25 - MESSAGES_PER_SECOND_MAX));
         assert_eq!(admitted(start + Duration::from_millis(999)), 0);
-        assert_eq!(admitted(start + Duration::from_secs(1)), LINES_MAX);
+        assert_eq!(admitted(start + Duration::from_secs(1)), MESSAGES_PER_SECOND_MAX);
     }
 }

@@ -1,542 +1,168 @@
-//! Other cores that serve clients.
+//! The event loop of a frontend thread.
 //!
-//! A [`Branch`] has connections, TLS and HTTP/2 of its own, reads the store and tells watchers by itself
-//! (`engine::replica::view`), and passes everything else on to the state core, as one client that speaks for many. What is no gRPC
-//! it passes on as it comes. The state core has the other ends: [`Branches`].
-//!
-//! Both are executors of one thread. What crosses over goes through a socket, a queue or an atomic; nobody waits for the
-//! other's thread.
+//! A frontend thread accepts client connections and handles their TLS and HTTP/2. It serves reads and watches
+//! from a read view of the store (`engine::replica::view`), and forwards all other calls to the replica
+//! thread. The two threads communicate only through sockets, queues and atomics, and neither ever blocks on
+//! the other.
 
-use std::cell::{Cell, RefCell};
-use std::future::{pending, poll_fn};
-use std::io;
-use std::net::SocketAddr;
-use std::ops::Deref;
-use std::os::unix::net::UnixStream;
-use std::pin::Pin;
+use std::future::pending;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::mvcc::scan::Budget;
 use engine::replica::Fatal;
 use engine::replica::view::Outpost;
-use futures_io::{AsyncRead, AsyncWrite};
-use net::dial::Dialled;
-use net::grpc::Page;
-use net::http::endpoints::{Port, Response};
-use net::listen;
-use net::service::{Front, Line, Wanted};
-use tokio::sync::{Notify, mpsc, oneshot};
+use net::http::endpoints::Port;
 
-use crate::conn::balancer::Rota;
-use crate::conn::limits::Paced;
-use crate::conn::{self, Caller};
-use crate::runtime::{Runtime, Stream};
-use crate::telemetry::logging::Logger;
-use crate::telemetry::metrics::{Metrics, Snapshot};
-use crate::telemetry::rate_limit::TOO_MANY_CONNECTIONS;
-use crate::threads::event_loop::{self, Core, Lobby};
-use crate::threads::replica::{Node, TICK_MAX, TICK_MIN};
+use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
+use super::forward::{ForwardChannels, ReplicaHandle};
+use super::frontend_handles::FrontendSignals;
+use super::handlers::FrontendHandler;
+use crate::conn::{self, AcceptBalancer, Connections};
+use crate::context::{BulkShare, LoopState};
+use crate::http::Gateway;
 use crate::tls::{self, Door, Ends, Files, Kind};
 
-/// Numbers for a page of metrics are at most so old.
-const COUNTS_AFTER: Duration = Duration::from_millis(250);
+/// How often a frontend thread adds its counts to the shared metrics.
+const METRICS_FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The state core wakes a branch whose clock stands still for so long; see `pulse`.
-const PATIENCE: Duration = Duration::from_millis(150);
-
-/// What a connection that is passed on may have on its way, in each direction.
-const PIPE_BYTES: usize = 16 << 10;
-
-/// Who comes from a branch to the state core.
-enum Visitor {
-    /// The branch's front, by another connection.
-    Front(UnixStream),
-    /// A connection that speaks no gRPC.
-    Connection { stream: UnixStream, remote: Option<SocketAddr>, port: Port },
-    /// A request for a page over HTTP/2.
-    Page { page: Page, port: Port, answer: oneshot::Sender<Response> },
-}
-
-/// What a branch and the state core share, beside the outpost's own.
-#[derive(Debug, Default)]
-struct Shared {
-    /// Something waits for the branch.
-    bell: Notify,
-    /// Turns of its clock.
-    beat: AtomicU64,
-    draining: AtomicBool,
-    drained: AtomicBool,
-    counts: Mutex<Snapshot>,
-}
-
-/// The state core's ends.
-#[derive(Debug, Default)]
-pub struct Branches {
-    all: RefCell<Vec<Arc<Shared>>>,
-    /// Beats as they were when they were last looked at.
-    beats: RefCell<Vec<u64>>,
-    looked_at: Cell<Option<Instant>>,
-}
-
-impl Branches {
-    /// Something waits for a branch.
-    pub fn ring(&self, branch: usize) {
-        if let Some(shared) = self.all.borrow().get(branch) {
-            shared.bell.notify_one();
-        }
-    }
-
-    /// Wakes those that sleep although they have work.
-    pub fn look(&self, now: Instant) {
-        let due = self.looked_at.get().is_none_or(|at| now.saturating_duration_since(at) >= PATIENCE);
-        if !due {
-            return;
-        }
-        self.looked_at.set(Some(now));
-        let all = self.all.borrow();
-        let beats: Vec<u64> = all.iter().map(|shared| shared.beat.load(Ordering::Relaxed)).collect();
-        let before = self.beats.replace(beats.clone());
-        for ((shared, beat), before) in all.iter().zip(beats).zip(before) {
-            if beat == before {
-                shared.bell.notify_one();
-            }
-        }
-    }
-
-    /// Asks all to let their clients finish.
-    pub fn drain(&self) {
-        for shared in self.all.borrow().iter() {
-            shared.draining.store(true, Ordering::Release);
-            shared.bell.notify_one();
-        }
-    }
-
-    /// Whether they have.
-    pub fn are_drained(&self) -> bool {
-        self.all.borrow().iter().all(|shared| shared.drained.load(Ordering::Acquire))
-    }
-
-    /// Adds what they have counted.
-    pub fn count(&self, page: &mut Snapshot) {
-        for shared in self.all.borrow().iter() {
-            page.merge(shared.counts.lock().unwrap_or_else(PoisonError::into_inner).clone());
-        }
-    }
-}
-
-/// What a branch is made of.
-pub struct Parts {
-    /// What runs it.
-    pub runtime: Runtime,
-    /// Its front's.
-    pub front: net::service::Config,
-    /// Where it logs.
-    pub log: Logger,
-    /// How much it counts.
-    pub metrics: crate::config::MetricsDetail,
-    /// How many of them may be connected.
-    pub clients_max: u64,
-    /// How long a request to the JSON gateway may be, if there is one.
-    pub gateway_len_max: Option<usize>,
-    /// Requests that take longer are logged.
-    pub slow: (Duration, Duration),
-    /// Where it listens, and what is served there.
-    pub listeners: Vec<(listen::Listener, Port)>,
-    /// When it takes connections there.
-    pub rota: Rota,
-    /// For those of them that speak TLS.
+/// Everything that startup provides for one frontend thread.
+pub(crate) struct FrontendDeps {
+    pub settings: ThreadSettings,
+    /// This thread's duplicates of the client listening sockets, each with the traffic that it serves.
+    pub listeners: Vec<(net::listen::Listener, Port)>,
+    pub balancer: AcceptBalancer,
+    /// The certificates and TLS configuration for the listeners that use TLS.
     pub tls: Option<(Files, Ends)>,
 }
 
-/// Starts a branch when clients may come.
-pub async fn start_when_ready(node: Rc<Node>, parts: Parts) {
-    let outpost = loop {
-        if node.draining.get() {
-            // Nobody would tell it.
-            return;
-        }
-        if node.may_serve() {
-            let added = node.cores.borrow_mut().replica.add_outpost();
-            if let Some(outpost) = added.unwrap_or_else(|fatal| node.end_with(&fatal)) {
-                break outpost;
-            }
-            // What keeps it from that may wait for a turn.
-            node.ring();
-        }
-        node.runtime.sleep(Duration::from_millis(5)).await;
-    };
-    if let Err(error) = start(&node, outpost, parts) {
-        cannot(&node.log, &error);
-    }
+/// The components of a frontend thread.
+pub(super) struct FrontendThread {
+    event_loop: EventLoop<Outpost>,
+    handler: Rc<FrontendHandler>,
+    channels: Rc<ForwardChannels>,
+    signals: Arc<FrontendSignals>,
 }
 
-/// Starts a branch on a thread of its own, for the state core that this is called on.
-fn start(node: &Rc<Node>, outpost: Outpost, parts: Parts) -> io::Result<()> {
-    let shared = Arc::new(Shared::default());
-    node.branches.all.borrow_mut().push(Arc::clone(&shared));
-    let home = Arc::new(Notify::new());
-    let (to_home, mut visitors) = mpsc::unbounded_channel();
-    let home_end = Home { bell: Arc::clone(&home), visitors: to_home };
-    let runtime = parts.runtime;
-    std::thread::Builder::new().name("front".into()).spawn(move || {
-        let log = parts.log.clone();
-        if let Err(error) = runtime.run_beside(serve(parts, outpost, shared, home_end)) {
-            log.fatal("an executor for clients does not start", &[("error", &error.to_string())]);
-        }
-    })?;
-    let called = Rc::clone(node);
-    runtime.spawn_local(async move {
-        loop {
-            home.notified().await;
-            called.ring();
-        }
-    });
-    let node = Rc::clone(node);
-    runtime.spawn_local(async move {
-        while let Some(visitor) = visitors.recv().await {
-            let node = Rc::clone(&node);
-            runtime.spawn_local(async move {
-                // Errors are the visitor's, and were told.
-                let _ = receive(node, visitor).await;
+impl FrontendThread {
+    /// The main task of a frontend thread. It spawns the other tasks and never returns.
+    pub async fn serve(
+        deps: FrontendDeps,
+        view: Outpost,
+        signals: Arc<FrontendSignals>,
+        replica: ReplicaHandle,
+    ) {
+        let FrontendDeps { settings, listeners, balancer, tls } = deps;
+        let (runtime, clients_max) = (settings.runtime, settings.clients_max);
+        let gateway = Gateway::new(settings.gateway_request_bytes_max);
+        let (tls_acceptor, _) = tls::open(runtime, &settings.log, Kind::Client, tls);
+        let event_loop = EventLoop::new(settings, view);
+        let context = Rc::clone(&event_loop.context);
+        let channels = ForwardChannels::new(Rc::clone(&context), replica.clone(), Arc::clone(&signals));
+        channels.open_channel(&mut context.state.borrow_mut().dispatcher);
+        let connections = Connections::new(Rc::clone(&context), clients_max);
+        let handler = Rc::new(FrontendHandler { connections, gateway, balancer, replica });
+        let thread = Rc::new(FrontendThread { event_loop, handler: Rc::clone(&handler), channels, signals });
+        runtime.spawn_local(Rc::clone(&thread).run());
+        runtime.spawn_local(Rc::clone(&thread).run_timers());
+        runtime.spawn_local(Rc::clone(&thread).handle_signals());
+        context.wake();
+        for (listener, port) in listeners {
+            let listener = runtime.listen(listener).unwrap_or_else(|error| {
+                context.log.fatal("frontend thread cannot use a listening socket", &[("error", &error)])
             });
+            let is_tls = matches!(&port, Port::Client(access, _) if access.tls);
+            let acceptor = if is_tls { tls_acceptor.clone() } else { Door::plain() };
+            runtime.spawn_local(conn::accept(Rc::clone(&handler), listener, acceptor, Rc::new(port)));
         }
-    });
-    Ok(())
-}
-
-/// Serves who came by way of a branch.
-async fn receive(node: Rc<Node>, visitor: Visitor) -> io::Result<()> {
-    match visitor {
-        Visitor::Front(stream) => conn::serve_own(node, stream, Wanted::Own).await,
-        Visitor::Connection { stream, remote, port } => {
-            let stream = node.runtime.dial(Dialled::from_unix(stream)?)?;
-            conn::serve_stream(node, stream, remote, Rc::new(port)).await
-        }
-        Visitor::Page { page, port, answer } => {
-            // Whoever asked may be gone.
-            let _ = answer.send(Core::answer_page(&node, &page, &port).await);
-            Ok(())
-        }
-    }
-}
-
-/// The way to the state core.
-struct Home {
-    bell: Arc<Notify>,
-    visitors: mpsc::UnboundedSender<Visitor>,
-}
-
-/// A core that serves clients beside the state core.
-pub struct Branch {
-    lobby: Lobby<Outpost>,
-    shared: Arc<Shared>,
-    home: Home,
-    rota: Rota,
-    /// The newest last.
-    links: RefCell<Vec<Rc<Link>>>,
-}
-
-/// A connection to the state core's front.
-struct Link {
-    line: Line,
-    stream: RefCell<Stream>,
-    /// A task waits for it to take more.
-    blocked: Cell<bool>,
-    /// No call needs it any more.
-    retired: Cell<bool>,
-}
-
-impl Deref for Branch {
-    type Target = Lobby<Outpost>;
-
-    fn deref(&self) -> &Lobby<Outpost> {
-        &self.lobby
-    }
-}
-
-impl Core for Branch {
-    type Member = Outpost;
-
-    async fn wait_to_accept(&self) {
-        self.rota.report(Instant::now(), self.guests.count());
-        self.rota.wait().await;
+        pending().await
     }
 
-    async fn serve_other(self: &Rc<Branch>, caller: Caller) -> io::Result<()> {
-        let Caller { stream, remote, port, head, guest, .. } = caller;
-        let Some(_places) = self.guests.pair() else {
-            self.complain(TOO_MANY_CONNECTIONS, remote);
-            return Ok(());
-        };
-        // The state core knows its requests, and this one whether it takes what it is told.
-        guest.pace(|pace| pace.on_lines(Instant::now()));
-        let (near, far) = UnixStream::pair()?;
-        let visitor = Visitor::Connection { stream: far, remote, port: (*port).clone() };
-        self.home.visitors.send(visitor).map_err(io::Error::other)?;
-        let mut near = self.runtime.dial(Dialled::from_unix(near)?)?;
-        near.send(&head).await?;
-        let mut stream = Paced { stream, guest: Rc::clone(&guest) };
-        guest.in_time(join(&mut stream, &mut near)).await.transpose()?;
-        Ok(())
-    }
-
-    async fn answer_page(self: &Rc<Branch>, page: &Page, port: &Port) -> Response {
-        let (answer, answered) = oneshot::channel();
-        let visitor = Visitor::Page { page: page.clone(), port: port.clone(), answer };
-        let sent = self.home.visitors.send(visitor);
-        match (sent, answered.await) {
-            (Ok(()), Ok(response)) => response,
-            _ => Response { status: 503, headers: Vec::new(), body: String::new() },
-        }
-    }
-}
-
-async fn serve(parts: Parts, outpost: Outpost, shared: Arc<Shared>, home: Home) {
-    let Parts { runtime, front, log, metrics, clients_max, gateway_len_max, slow, listeners, rota, tls } =
-        parts;
-    let front = Front::new(front);
-    let (door, _) = tls::open(runtime, &log, Kind::Client, tls);
-    let metrics = Metrics::new(metrics, Snapshot::default());
-    let lobby = Lobby::new(runtime, outpost, front, log, metrics, clients_max, gateway_len_max);
-    lobby.warn_of_slow(slow.0, slow.1);
-    let branch = Rc::new(Branch { lobby, shared, home, rota, links: RefCell::default() });
-    branch.open_link(&mut branch.cores.borrow_mut().front);
-    runtime.spawn_local(Rc::clone(&branch).run_turns());
-    runtime.spawn_local(Rc::clone(&branch).run_clock());
-    runtime.spawn_local(Rc::clone(&branch).hear_bell());
-    branch.ring();
-    for (listener, port) in listeners {
-        let listener = runtime.listen(listener).unwrap_or_else(|error| cannot(&branch.log, &error));
-        let is_secure = matches!(&port, Port::Client(access, _) if access.tls);
-        let door = if is_secure { door.clone() } else { Door::plain() };
-        runtime.spawn_local(conn::accept(Rc::clone(&branch), listener, door, Rc::new(port)));
-    }
-    // As long as the process.
-    pending().await
-}
-
-fn cannot(log: &Logger, error: &io::Error) -> ! {
-    log.fatal("a core for clients cannot serve", &[("error", &error.to_string())])
-}
-
-impl Branch {
-    async fn run_turns(self: Rc<Branch>) {
-        let mut more = false;
+    /// Runs the event loop until the process exits.
+    async fn run(self: Rc<Self>) {
+        let context = &self.event_loop.context;
+        let mut has_more = false;
         loop {
-            if more {
-                self.runtime.yield_to_io().await;
+            if has_more {
+                context.runtime.yield_to_io().await;
             } else {
-                self.wait_for_ring(self.pause_of_snapshots()).await;
+                self.event_loop.wait_for_work(self.event_loop.snapshot_delay()).await;
             }
             let now = Instant::now();
-            more = match self.turn(now) {
-                Ok(more) => more,
-                Err(fatal) => self.end_with(&fatal),
-            };
-            self.settle_ended(now);
+            has_more = self.run_once(now).unwrap_or_else(|fatal| context.exit_fatal(&fatal));
+            self.event_loop.record_completed_calls(now);
         }
     }
 
-    /// True if there is more to do at once.
-    fn turn(self: &Rc<Branch>, now: Instant) -> Result<bool, Fatal> {
-        let mut cores = self.cores.borrow_mut();
-        let event_loop::Cores { replica: outpost, front, .. } = &mut *cores;
-        front.begin_turn(now);
-        let mut visit = outpost.visit();
-        while let Some(event) = visit.poll_event() {
-            front.on_event(now, event, &mut visit)?;
+    /// Runs one iteration. Returns `true` if there is more work that needs no further input.
+    fn run_once(&self, now: Instant) -> Result<bool, Fatal> {
+        let mut state = self.event_loop.context.state.borrow_mut();
+        let LoopState { store: view, dispatcher } = &mut *state;
+        dispatcher.begin_turn(now);
+
+        // Pin the latest version of the store, and continue reads and watches on it.
+        let mut pinned = view.visit();
+        while let Some(event) = pinned.poll_event() {
+            dispatcher.on_event(now, event, &mut pinned)?;
         }
-        front.run_slices(now, Budget::SLICE, &mut visit)?;
-        front.run_watches(now, &mut visit)?;
-        drop(visit);
-        event_loop::flush(self, now, &mut cores)?;
-        event_loop::flush_line(self, &mut cores)?;
-        let event_loop::Cores { replica: outpost, front, .. } = &mut *cores;
-        outpost.settle(front.oldest_pin(now));
-        let may_have_missed = outpost.listen(front.watch_counts().0.watchers > 0);
-        if outpost.has_asked() {
-            self.home.bell.notify_one();
+        dispatcher.run_slices(now, Budget::SLICE, &mut pinned)?;
+        dispatcher.run_watches(now, &mut pinned)?;
+        drop(pinned);
+
+        // This thread writes no WAL, so bulk work always gets its full share.
+        let connections = &self.handler.connections;
+        connections.flush(now, &mut state, BulkShare::Full)?;
+        connections.drain_send_queue(&mut state)?;
+
+        // Tell the replica thread which revisions are still being read, and whether there are watchers for
+        // which it must wake this thread after each write.
+        let LoopState { store: view, dispatcher } = &mut *state;
+        view.settle(dispatcher.oldest_pin(now));
+        let may_have_missed_update = view.listen(dispatcher.watch_counts().0.watchers > 0);
+        if view.has_asked() {
+            self.handler.replica.wake();
         }
-        if front.wants_line() {
-            self.open_link(front);
-        }
-        self.send_home(front);
-        Ok(may_have_missed || outpost.has_events() || front.has_slices() || cores.has_output())
+        self.channels.flush(dispatcher);
+        Ok(may_have_missed_update
+            || view.has_events()
+            || dispatcher.has_slices()
+            || connections.has_output(&state))
     }
 
-    async fn run_clock(self: Rc<Branch>) {
-        let mut counted = Instant::now();
+    /// Runs the connection timers and the periodic reports to other threads until the process exits.
+    async fn run_timers(self: Rc<Self>) {
+        let (context, connections) = (&self.event_loop.context, &self.handler.connections);
+        let mut metrics_flushed_at = Instant::now();
         loop {
-            let wait = self.next_timeout().unwrap_or(TICK_MAX);
-            self.runtime.sleep(wait.clamp(TICK_MIN, TICK_MAX)).await;
-            self.shared.beat.fetch_add(1, Ordering::Relaxed);
+            let wait = connections.next_timeout().unwrap_or(TICK_INTERVAL_MAX);
+            context.runtime.sleep(wait.clamp(TICK_INTERVAL_MIN, TICK_INTERVAL_MAX)).await;
+            self.signals.record_tick();
             let now = Instant::now();
-            self.expire_connections(now);
-            self.rota.report(now, self.guests.count());
-            if now >= counted + COUNTS_AFTER {
-                counted = now;
-                self.update_counts();
-                let counts = self.metrics.snapshot();
-                *self.shared.counts.lock().unwrap_or_else(PoisonError::into_inner) = counts;
-                // Watchers that want to hear of progress are told by turns.
-                self.ring();
+            connections.handle_timeouts(now);
+            self.handler.balancer.report(now, connections.limit.count());
+            if now >= metrics_flushed_at + METRICS_FLUSH_INTERVAL {
+                metrics_flushed_at = now;
+                context.metrics.flush(&context.state.borrow().dispatcher);
+                // Watch progress notifications are sent by iterations, so one must run even on an idle
+                // thread.
+                context.wake();
             }
-            if self.draining.get() && self.is_drained() {
-                self.shared.drained.store(true, Ordering::Release);
+            if context.is_draining.get() && connections.is_drained() {
+                self.signals.report_drained();
             }
         }
     }
 
-    async fn hear_bell(self: Rc<Branch>) {
+    /// Handles wake-ups and the shutdown request from the replica thread.
+    async fn handle_signals(self: Rc<Self>) {
+        let context = &self.event_loop.context;
         loop {
-            self.shared.bell.notified().await;
-            if self.shared.draining.load(Ordering::Acquire) && !self.draining.replace(true) {
-                self.cores.borrow_mut().front.shutdown(Instant::now());
+            self.signals.woken().await;
+            if self.signals.is_drain_requested() && !context.is_draining.replace(true) {
+                context.state.borrow_mut().dispatcher.shutdown(Instant::now());
             }
-            self.ring();
+            context.wake();
         }
     }
-
-    /// Connects to the state core's front, for new calls.
-    fn open_link(self: &Rc<Branch>, front: &mut Front) {
-        let dialled = UnixStream::pair().and_then(|(near, far)| {
-            self.home.visitors.send(Visitor::Front(far)).map_err(io::Error::other)?;
-            self.runtime.dial(Dialled::from_unix(near)?)
-        });
-        let stream = dialled.unwrap_or_else(|error| cannot(&self.log, &error));
-        let (blocked, retired) = (Cell::new(false), Cell::new(false));
-        let link = Rc::new(Link { line: front.pass_on(), stream: RefCell::new(stream), blocked, retired });
-        self.links.borrow_mut().push(Rc::clone(&link));
-        self.runtime.spawn_local(Rc::clone(self).hear_home(link));
-    }
-
-    /// Takes what the state core's front answers.
-    async fn hear_home(self: Rc<Branch>, link: Rc<Link>) {
-        let mut rest = Vec::new();
-        let lost = loop {
-            let received = poll_fn(|context| {
-                let mut buffer = self.read_buffer.borrow_mut();
-                buffer[..rest.len()].copy_from_slice(&rest);
-                Pin::new(&mut *link.stream.borrow_mut()).poll_read(context, &mut buffer[rest.len()..])
-            });
-            // No other task runs between the end of a receive and its handling.
-            let len = match received.await {
-                Ok(0) => break "it hung up".to_owned(),
-                Ok(len) => len,
-                Err(error) => break error.to_string(),
-            };
-            let buffer = self.read_buffer.borrow();
-            let mut input = &buffer[..rest.len() + len];
-            let heard = self.cores.borrow_mut().front.hear_relay(Instant::now(), link.line, &mut input);
-            if let Err(error) = heard {
-                break error.to_string();
-            }
-            rest = input.to_vec();
-            self.ring();
-        };
-        if link.retired.get() {
-            return;
-        }
-        if !self.shared.draining.load(Ordering::Acquire) {
-            self.log.fatal("the state core is not to be reached any more", &[("error", &lost)]);
-        }
-        self.cores.borrow_mut().front.lose_relay();
-        self.ring();
-    }
-
-    /// Sends what calls have for the state core's front; what a socket does not take now is sent by a task of its own.
-    fn send_home(self: &Rc<Branch>, front: &mut Front) {
-        let mut links = self.links.borrow_mut();
-        while let Some(idle) = front.poll_idle_line() {
-            links.extract_if(.., |link| link.line == idle).for_each(|link| link.retire());
-        }
-        for link in links.iter().filter(|link| !link.blocked.get()) {
-            if link.poll_send(&mut Context::from_waker(Waker::noop()), front).is_ready() {
-                continue;
-            }
-            link.blocked.set(true);
-            let (branch, link) = (Rc::clone(self), Rc::clone(link));
-            self.runtime.spawn_local(async move {
-                branch.runtime.yield_to_io().await;
-                poll_fn(|context| link.poll_send(context, &mut branch.cores.borrow_mut().front)).await;
-                link.blocked.set(false);
-                branch.ring();
-            });
-        }
-    }
-}
-
-impl Link {
-    fn poll_send(&self, context: &mut Context<'_>, front: &mut Front) -> Poll<()> {
-        while !front.relay_output(self.line).is_empty() {
-            let sent =
-                Pin::new(&mut *self.stream.borrow_mut()).poll_write(context, front.relay_output(self.line));
-            match sent {
-                Poll::Ready(Ok(sent)) => front.consume_relay_output(self.line, sent),
-                // The reader finds out too, and says so.
-                Poll::Ready(Err(_)) => return Poll::Ready(()),
-                Poll::Pending => return Poll::Pending,
-            }
-        }
-        Poll::Ready(())
-    }
-
-    fn retire(&self) {
-        self.retired.set(true);
-        self.stream.borrow_mut().shut();
-    }
-}
-
-/// One direction of a connection that is passed on.
-#[derive(Default)]
-struct Pipe {
-    bytes: Vec<u8>,
-    sent: usize,
-    /// Nothing more comes.
-    ended: bool,
-    closed: bool,
-}
-
-impl Pipe {
-    fn poll(
-        &mut self,
-        context: &mut Context<'_>,
-        from: &mut (impl AsyncRead + Unpin),
-        to: &mut (impl AsyncWrite + Unpin),
-    ) -> Poll<io::Result<()>> {
-        loop {
-            while self.sent < self.bytes.len() {
-                let written = Pin::new(&mut *to).poll_write(context, &self.bytes[self.sent..]);
-                self.sent += std::task::ready!(written)?;
-            }
-            std::task::ready!(Pin::new(&mut *to).poll_flush(context))?;
-            if self.ended {
-                if !self.closed {
-                    std::task::ready!(Pin::new(&mut *to).poll_close(context))?;
-                    self.closed = true;
-                }
-                return Poll::Ready(Ok(()));
-            }
-            self.bytes.resize(PIPE_BYTES, 0);
-            self.sent = PIPE_BYTES;
-            let received = std::task::ready!(Pin::new(&mut *from).poll_read(context, &mut self.bytes))?;
-            (self.sent, self.ended) = (0, received == 0);
-            self.bytes.truncate(received);
-        }
-    }
-}
-
-/// Passes on what `one` asks and the `other` answers, until that is done.
-async fn join(one: &mut Paced<Stream>, other: &mut Stream) -> io::Result<()> {
-    let (mut there, mut back) = (Pipe::default(), Pipe::default());
-    poll_fn(|context| {
-        let _ = there.poll(context, one, other)?;
-        // Whoever has no more to say may still want an answer; who has answered is through.
-        back.poll(context, other, one)
-    })
-    .await
 }

@@ -1,13 +1,25 @@
-//! REWRITE: describe this module.
+//! The event loops of the replica thread and the frontend threads.
+//!
+//! The *replica thread* (`replica`) runs Raft, the WAL and apply. On a small host it also serves all clients.
+//! On larger hosts, *frontend threads* (`frontend`) take over the client connections. They serve reads and
+//! watches from a read view of the store, and `forward` everything else to the replica thread.
+//!
+//! `event_loop` has the steps that both loops share, and `handlers` has each thread's treatment of traffic
+//! that is not gRPC. `peers` connects the replica to the transport, and `write_priority` decides how much
+//! bulk work an iteration may do. The replica thread starts frontend threads with `spawn` and controls them
+//! through `frontend_handles`. `docs/internals/threading.md` describes the design.
 
-// The state core's loop.
-pub mod replica;
+mod event_loop;
+mod forward;
+mod frontend;
+mod frontend_handles;
+mod handlers;
+mod peers;
+mod replica;
+mod spawn;
+mod write_priority;
 
-// Other cores.
-pub(crate) mod frontend;
-
-// What cores have for their clients.
-pub mod event_loop;
-
-// When long reads stand back for writes.
-pub(crate) mod write_priority;
+pub(crate) use event_loop::ThreadSettings;
+pub(crate) use frontend::FrontendDeps;
+pub(crate) use replica::{ReplicaDeps, ReplicaThread};
+pub(crate) use spawn::spawn_frontend_when_ready;

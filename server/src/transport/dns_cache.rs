@@ -1,7 +1,8 @@
-//! Where the names in peer URLs lead.
+//! Resolves the host names in peer URLs, and falls back to the last known addresses.
 //!
-//! Members must find each other while name servers are slow or away, which they may be because of this very cluster. So
-//! an answer is kept even if it comes when nobody waits for it any more, and the last one counts until there is another.
+//! Members must be able to reach each other while DNS is slow or down, especially since DNS may itself depend
+//! on this cluster. Every connection attempt starts a new lookup. If it fails or times out, the previous
+//! result is used. A result that arrives after the timeout is still stored for the next attempt.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,59 +12,65 @@ use std::time::Duration;
 
 use crate::runtime::{LOOKUPS_MAX, Runtime, Workers};
 
-/// A name that was found before is waited for no longer; there must be time left to connect.
-const LOOK_UP_WAIT: Duration = Duration::from_secs(1);
+/// Maximum wait for a lookup. It leaves the rest of the connection timeout for connecting.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// More names than members have. Beyond, the first ones are forgotten.
+/// Maximum number of cached names, which is more than any cluster needs. When the cache is full, the name
+/// that sorts first is evicted.
 const NAMES_MAX: usize = 64;
 
-/// Names with their addresses.
-pub struct Names {
-    workers: Workers,
-    /// As they were last told.
-    found: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
+/// A resolver that remembers the last successful result for each name.
+pub(super) struct DnsCache {
+    limit: Workers,
+    /// The most recent addresses of each name. Lookups update it from blocking threads.
+    addresses_by_name: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
 }
 
-impl Names {
-    /// No name yet.
-    pub fn new() -> Names {
-        Names { workers: Workers::new(LOOKUPS_MAX), found: Arc::default() }
+impl DnsCache {
+    pub fn new() -> DnsCache {
+        DnsCache { limit: Workers::new(LOOKUPS_MAX), addresses_by_name: Arc::default() }
     }
 
-    /// Where `name`, a host with its port, leads. Of several addresses each `attempt` has the next.
-    pub async fn address_of(&self, runtime: Runtime, name: &str, attempt: usize) -> io::Result<SocketAddr> {
+    /// Resolves `name`, which has the form `host:port`. If there are several addresses, successive values of
+    /// `attempt` select each in turn.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the lookup fails or times out and no earlier result is cached.
+    pub async fn resolve(&self, runtime: Runtime, name: &str, attempt: usize) -> io::Result<SocketAddr> {
         let addresses =
-            self.addresses_by(runtime, name, |name| Ok(name.to_socket_addrs()?.collect())).await?;
+            self.resolve_with(runtime, name, |name| Ok(name.to_socket_addrs()?.collect())).await?;
         Ok(addresses[attempt % addresses.len()])
     }
 
-    /// At least one.
-    async fn addresses_by(
+    /// Resolves `name` with `lookup` and returns at least one address.
+    async fn resolve_with(
         &self,
         runtime: Runtime,
         name: &str,
-        look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+        lookup: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
     ) -> io::Result<Vec<SocketAddr>> {
-        let (found, asked) = (Arc::clone(&self.found), name.to_owned());
-        let looking = self.workers.run(runtime, move || {
-            let mut addresses = look_up(&asked)?;
+        let (addresses_by_name, key) = (Arc::clone(&self.addresses_by_name), name.to_owned());
+        let pending = self.limit.run(runtime, move || {
+            let mut addresses = lookup(&key)?;
             if addresses.is_empty() {
-                return Err(io::Error::other("its name has no address"));
+                return Err(io::Error::other("the peer's host name has no addresses"));
             }
-            // Go prefers IPv4 when a name has both.
+            // Try IPv4 addresses first, as Go does.
             addresses.sort_by_key(SocketAddr::is_ipv6);
-            let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
-            if found.len() == NAMES_MAX && !found.contains_key(&asked) {
-                found.pop_first();
+            let mut addresses_by_name = addresses_by_name.lock().unwrap_or_else(PoisonError::into_inner);
+            if addresses_by_name.len() == NAMES_MAX && !addresses_by_name.contains_key(&key) {
+                addresses_by_name.pop_first();
             }
-            found.insert(asked, addresses.clone());
+            addresses_by_name.insert(key, addresses.clone());
             Ok(addresses)
         });
-        let late = || Err(io::Error::new(io::ErrorKind::TimedOut, "its name is not found in time"));
-        let looked_up = runtime.in_time(LOOK_UP_WAIT, looking).await.unwrap_or_else(late);
-        looked_up.or_else(|error| {
-            let found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
-            found.get(name).cloned().ok_or(error)
+        let timed_out =
+            || Err(io::Error::new(io::ErrorKind::TimedOut, "DNS lookup of the peer's host name timed out"));
+        let resolved = runtime.in_time(LOOKUP_TIMEOUT, pending).await.unwrap_or_else(timed_out);
+        resolved.or_else(|error| {
+            let addresses_by_name = self.addresses_by_name.lock().unwrap_or_else(PoisonError::into_inner);
+            addresses_by_name.get(name).cloned().ok_or(error)
         })
     }
 }
@@ -73,38 +80,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_address_counts_while_name_servers_are_slow_or_away() {
+    fn last_result_is_used_when_dns_is_slow_or_down() {
         let runtime = Runtime::Portable;
-        let tested = runtime.run_beside(async move {
-            let names = Names::new();
+        let tested = runtime.run_frontend(async move {
+            let cache = DnsCache::new();
             let [four, six] = ["10.0.0.1:2380", "[::1]:2380"].map(|address| address.parse().unwrap());
-            let away = |_: &str| Err(io::Error::other("no such host"));
+            let failing = |_: &str| Err(io::Error::other("no such host"));
             let slow = move |_: &str| {
-                std::thread::sleep(LOOK_UP_WAIT + Duration::from_millis(300));
+                std::thread::sleep(LOOKUP_TIMEOUT + Duration::from_millis(300));
                 Ok(vec![six, four])
             };
-            let ask = async |name| names.addresses_by(runtime, name, away).await.map_err(|e| e.to_string());
-            assert_eq!(ask("a:2380").await, Err("no such host".to_owned()));
-            let late = names.addresses_by(runtime, "a:2380", slow).await;
-            assert_eq!(late.unwrap_err().kind(), io::ErrorKind::TimedOut);
+            let resolve =
+                async |name| cache.resolve_with(runtime, name, failing).await.map_err(|e| e.to_string());
+            assert_eq!(resolve("a:2380").await, Err("no such host".to_owned()));
+            let timed_out = cache.resolve_with(runtime, "a:2380", slow).await;
+            assert_eq!(timed_out.unwrap_err().kind(), io::ErrorKind::TimedOut);
             runtime.sleep(Duration::from_millis(600)).await;
-            assert_eq!(ask("a:2380").await, Ok(vec![four, six]));
-            assert_eq!(names.addresses_by(runtime, "a:2380", slow).await.unwrap(), [four, six]);
-            assert_eq!(ask("b:2380").await, Err("no such host".to_owned()));
+            assert_eq!(resolve("a:2380").await, Ok(vec![four, six]));
+            assert_eq!(cache.resolve_with(runtime, "a:2380", slow).await.unwrap(), [four, six]);
+            assert_eq!(resolve("b:2380").await, Err("no such host".to_owned()));
         });
         tested.unwrap();
     }
 
-    /// A member that listens on the second one alone was never reached.
+    /// Regression test: a member that listened only on the second address of its name was never reached.
     #[test]
-    fn each_attempt_has_the_next_address() {
+    fn attempts_rotate_through_all_addresses() {
         let runtime = Runtime::Portable;
-        let tested = runtime.run_beside(async move {
-            let names = Names::new();
+        let tested = runtime.run_frontend(async move {
+            let cache = DnsCache::new();
             let expected: Vec<SocketAddr> = "localhost:2380".to_socket_addrs().unwrap().collect();
             for attempt in 0..2 * expected.len() {
-                let address = names.address_of(runtime, "localhost:2380", attempt).await.unwrap();
-                let again = names.address_of(runtime, "localhost:2380", attempt + expected.len()).await;
+                let address = cache.resolve(runtime, "localhost:2380", attempt).await.unwrap();
+                let again = cache.resolve(runtime, "localhost:2380", attempt + expected.len()).await;
                 assert!(expected.contains(&address));
                 assert_eq!(again.unwrap(), address);
             }

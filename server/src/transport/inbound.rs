@@ -1,4 +1,4 @@
-//! What other members bring.
+//! Receives handshakes and messages on connections that other members have opened.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,46 +15,48 @@ use futures_io::AsyncRead;
 use net::peer::hello::FORMAT;
 use net::peer::{self, Answer, Hello, Lane, Malformed, Refusal, decode_hello};
 
-use crate::runtime::{Stream, run_everywhere};
-use crate::telemetry::rate_limit::UNREADABLE_MESSAGE;
-use crate::threads::replica::Node;
-use crate::version;
+use super::sink::PeerSink;
+use crate::runtime::{Runtime, Stream};
+use crate::telemetry::metrics::PeerMetrics;
+use crate::telemetry::rate_limit::{MALFORMED_PEER_MESSAGE, RejectionLog};
 
-/// Memory for what arrives is taken in pieces of this size; entries of the log refer to it for as long as they are kept.
-const INPUT_BYTES: usize = 64 << 10;
+/// Allocation size of a connection's input buffer. Decoded Raft entries point into that memory, and keep it
+/// allocated for as long as they are retained.
+const INPUT_BUFFER_BYTES: usize = 64 << 10;
 
-/// Who calls has said by then who it is.
-const HELLO_TIME_MAX: Duration = Duration::from_secs(10);
+/// Time within which a peer must send its complete handshake.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether what is in memory has been written, so that there is room for more.
-const OVERFULL_LOOK: Duration = Duration::from_millis(5);
+/// How often a paused bulk connection checks whether the replica can accept more data.
+const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The newest connection of each kind from each member. A member calls again when it takes a connection for dead, and this end
-/// may take long to find that out.
+/// Tracks the newest inbound connection of each member and lane.
+///
+/// A peer reconnects when it considers a connection dead, and this end can take much longer to notice. When
+/// the old connection finally closes, that must not be mistaken for the peer going away.
 #[derive(Debug, Default)]
-pub(super) struct Callers {
+pub(super) struct InboundConns {
     newest: RefCell<BTreeMap<(u64, Lane), u64>>,
-    /// Calls so far.
-    count: Cell<u64>,
+    /// The sequence number of the most recent connection.
+    last_sequence: Cell<u64>,
 }
 
-impl Callers {
-    /// `member` has called. Gives the connection its number.
-    fn on_call(&self, member: u64, lane: Lane) -> u64 {
-        let number = self.count.get() + 1;
-        self.count.set(number);
-        self.newest.borrow_mut().insert((member, lane), number);
-        number
+impl InboundConns {
+    /// Records a new connection from `member` and returns its sequence number.
+    fn on_open(&self, member: u64, lane: Lane) -> u64 {
+        let sequence = self.last_sequence.get() + 1;
+        self.last_sequence.set(sequence);
+        self.newest.borrow_mut().insert((member, lane), sequence);
+        sequence
     }
 
-    /// Whether it has not called again since.
-    fn is_newest(&self, member: u64, lane: Lane, number: u64) -> bool {
-        self.newest.borrow().get(&(member, lane)) == Some(&number)
+    fn is_newest(&self, member: u64, lane: Lane, sequence: u64) -> bool {
+        self.newest.borrow().get(&(member, lane)) == Some(&sequence)
     }
 
-    /// A connection has ended. True if the member is gone with it.
-    fn on_end(&self, member: u64, lane: Lane, number: u64) -> bool {
-        let is_newest = self.is_newest(member, lane, number);
+    /// Records that a connection has closed. Returns `true` if it had not been replaced by a newer one.
+    fn on_close(&self, member: u64, lane: Lane, sequence: u64) -> bool {
+        let is_newest = self.is_newest(member, lane, sequence);
         if is_newest {
             self.newest.borrow_mut().remove(&(member, lane));
         }
@@ -62,128 +64,124 @@ impl Callers {
     }
 }
 
-/// Takes the messages of a member until its connection ends. `head` is what was read to know it for one.
-pub(crate) async fn hear(
-    node: &Rc<Node>,
-    mut stream: Stream,
+/// The state that all inbound peer connections share.
+pub(super) struct PeerReceiver<P> {
+    pub runtime: Runtime,
+    pub rejections: RejectionLog,
+    pub metrics: Rc<PeerMetrics>,
+    pub read_buffer: Rc<RefCell<Vec<u8>>>,
+    pub sink: Rc<P>,
+    pub conns: InboundConns,
+}
+
+impl<P> PeerReceiver<P> {
+    /// Wraps a new connection. `head` holds the bytes that have already been read from it.
+    pub fn accept(&self, stream: Stream, remote: Option<SocketAddr>, head: &[u8]) -> InboundConn<'_, P> {
+        let mut input = BytesMut::with_capacity(INPUT_BUFFER_BYTES);
+        input.extend_from_slice(head);
+        InboundConn { receiver: self, stream, remote, input }
+    }
+}
+
+/// One connection from another member.
+pub(super) struct InboundConn<'a, P> {
+    receiver: &'a PeerReceiver<P>,
+    stream: Stream,
     remote: Option<SocketAddr>,
-    head: &[u8],
-) -> io::Result<()> {
-    let mut input = BytesMut::with_capacity(INPUT_BYTES);
-    input.extend_from_slice(head);
-    let begun = Instant::now();
-    let hello = loop {
-        match decode_hello(&input) {
-            Ok(Some((hello, len))) => {
-                input.advance(len);
-                break hello;
-            }
-            Ok(None) => {
-                let left = HELLO_TIME_MAX.saturating_sub(begun.elapsed());
-                let received = node.runtime.in_time(left, receive(node, &mut stream, &mut input)).await;
-                received.ok_or(io::ErrorKind::TimedOut)??;
-            }
-            Err(Malformed::Format { .. }) => {
-                let reason = Refusal::Format { theirs: FORMAT };
-                return stream.send(&Answer::Refused { reason }.encode()).await;
-            }
-            Err(error) => return Err(node.reject(remote, error)),
-        }
-    };
-    let answer = node.judge(&hello);
-    stream.send(&answer.encode()).await?;
-    if matches!(answer, Answer::Refused { .. }) {
-        return Ok(());
-    }
-    if remote.is_none_or(|remote| remote.ip().is_loopback()) {
-        // Members of one host have all chosen the same processor, the one that hears from the disk.
-        run_everywhere();
-    }
-    let callers = &node.mesh.callers;
-    let number = callers.on_call(hello.from, hello.lane);
-    if hello.lane == Lane::Urgent {
-        node.cores.borrow_mut().replica.on_connected(Instant::now(), hello.from);
-    }
-    let ended = take_messages(node, &mut stream, remote, &mut input, &hello, number).await;
-    if callers.on_end(hello.from, hello.lane, number) && hello.lane == Lane::Urgent {
-        node.on_disconnected(hello.from);
-    }
-    ended
+    /// Bytes that have been received but not decoded.
+    input: BytesMut,
 }
 
-async fn take_messages(
-    node: &Rc<Node>,
-    stream: &mut Stream,
-    remote: Option<SocketAddr>,
-    input: &mut BytesMut,
-    hello: &Hello,
-    number: u64,
-) -> io::Result<()> {
-    let from = hello.from;
-    let received_bytes = node.metrics.peer(from).received_bytes;
-    loop {
-        while let Some(message) = peer::decode(input).map_err(|error| node.reject(remote, error))? {
-            if message.from() != from {
-                return Err(io::Error::other("a message of another member"));
-            }
-            let replica = &mut node.cores.borrow_mut().replica;
-            if replica.roster().is_removed(from) {
-                // No link leads back to it any more: it is told when it calls again.
-                return Err(io::Error::other("a member that was removed"));
-            }
-            // What is refused is old or misdirected: the network's doing.
-            let _ = replica.step(Instant::now(), message);
-            node.ring();
-        }
-        while hello.lane == Lane::Bulk && node.cores.borrow().replica.is_overfull() {
-            node.runtime.sleep(OVERFULL_LOOK).await;
-            if !node.mesh.callers.is_newest(from, hello.lane, number) {
-                // Nobody reads from this one meanwhile, so its end would not be seen, and there would be more and more.
-                return Err(io::Error::other("a member that has called again"));
+impl<P: PeerSink> InboundConn<'_, P> {
+    /// Reads the peer's handshake. If it uses an unsupported protocol version, this sends the rejection and
+    /// returns `None`.
+    pub async fn read_hello(&mut self) -> io::Result<Option<Hello>> {
+        let (runtime, started_at) = (self.receiver.runtime, Instant::now());
+        loop {
+            match decode_hello(&self.input) {
+                Ok(Some((hello, len))) => {
+                    self.input.advance(len);
+                    return Ok(Some(hello));
+                }
+                Ok(None) => {
+                    let time_left = HELLO_TIMEOUT.saturating_sub(started_at.elapsed());
+                    runtime.in_time(time_left, self.read()).await.ok_or(io::ErrorKind::TimedOut)??;
+                }
+                Err(Malformed::Format { .. }) => {
+                    self.reply(Answer::Refused { reason: Refusal::Format { theirs: FORMAT } }).await?;
+                    return Ok(None);
+                }
+                Err(error) => return Err(self.reject(error)),
             }
         }
-        let before = input.len();
-        receive(node, stream, input).await?;
-        received_bytes.add((input.len() - before) as u64);
     }
-}
 
-/// Receives behind `input`, through the buffer that all connections share; the end of the stream is an error.
-async fn receive(node: &Node, stream: &mut Stream, input: &mut BytesMut) -> io::Result<()> {
-    poll_fn(|context| {
-        let mut buffer = node.read_buffer.borrow_mut();
-        let received = ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer))?;
-        input.extend_from_slice(&buffer[..received]);
-        Poll::Ready(if received == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) })
-    })
-    .await
-}
+    /// Sends the response to the handshake, which is the only data sent on an inbound connection.
+    pub async fn reply(&mut self, response: Answer) -> io::Result<()> {
+        self.stream.send(&response.encode()).await
+    }
 
-impl Node {
-    /// A connection that brings nonsense is over.
-    fn reject(&self, remote: Option<SocketAddr>, error: Malformed) -> io::Error {
-        self.complain(UNREADABLE_MESSAGE, remote);
+    /// Delivers messages to the sink until the connection ends, and reports when the peer connects and
+    /// disconnects.
+    pub async fn receive_messages(&mut self, hello: &Hello) -> io::Result<()> {
+        let PeerReceiver { conns, sink, .. } = self.receiver;
+        let sequence = conns.on_open(hello.from, hello.lane);
+        if hello.lane == Lane::Urgent {
+            sink.on_connected(hello.from);
+        }
+        let outcome = self.deliver_until_error(hello.from, hello.lane, sequence).await;
+        if conns.on_close(hello.from, hello.lane, sequence) && hello.lane == Lane::Urgent {
+            sink.on_disconnected(hello.from);
+        }
+        outcome
+    }
+
+    async fn deliver_until_error(&mut self, from: u64, lane: Lane, sequence: u64) -> io::Result<()> {
+        let PeerReceiver { runtime, metrics, conns, sink, .. } = self.receiver;
+        let series = metrics.series(from);
+        loop {
+            while let Some(message) = peer::decode(&mut self.input).map_err(|error| self.reject(error))? {
+                if message.from() != from {
+                    return Err(io::Error::other(
+                        "peer sent a message with another member's ID as the sender",
+                    ));
+                }
+                if sink.is_removed(from) {
+                    // There is no outbound connection to a removed member. It learns of its removal from the
+                    // rejected handshake when it reconnects.
+                    return Err(io::Error::other("peer has been removed from the cluster"));
+                }
+                sink.on_message(message);
+            }
+            while lane == Lane::Bulk && sink.needs_backpressure() {
+                runtime.sleep(BACKPRESSURE_POLL_INTERVAL).await;
+                if !conns.is_newest(from, lane, sequence) {
+                    // A paused connection is not read, so its closure would go unnoticed and replaced
+                    // connections would accumulate.
+                    return Err(io::Error::other("connection replaced by a newer one from the same peer"));
+                }
+            }
+            let len = self.read().await?;
+            series.received_bytes.inc_by(len as u64);
+        }
+    }
+
+    /// Reads once, through the thread's shared buffer, and appends the bytes to `input`. Returns their
+    /// number. The end of the stream is an error.
+    async fn read(&mut self) -> io::Result<usize> {
+        poll_fn(|context| {
+            let mut buffer = self.receiver.read_buffer.borrow_mut();
+            let len = ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
+            self.input.extend_from_slice(&buffer[..len]);
+            Poll::Ready(if len == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(len) })
+        })
+        .await
+    }
+
+    /// Logs malformed input and returns the error with which the connection is closed.
+    fn reject(&self, error: Malformed) -> io::Error {
+        self.receiver.rejections.record(MALFORMED_PEER_MESSAGE, self.remote);
         io::Error::other(error)
-    }
-
-    /// Whether whoever speaks these first words may go on.
-    fn judge(&self, hello: &Hello) -> Answer {
-        let own = &self.mesh.settings;
-        let refused = |reason| Answer::Refused { reason };
-        if hello.cluster != own.cluster {
-            return refused(Refusal::Cluster { theirs: own.cluster });
-        }
-        if hello.to != own.member || hello.from == own.member {
-            return refused(Refusal::Member { theirs: own.member });
-        }
-        let cores = self.cores.borrow();
-        let roster = cores.replica.roster();
-        if roster.is_removed(hello.from) {
-            return refused(Refusal::Removed);
-        }
-        self.mesh.meet(roster, hello);
-        self.ring();
-        Answer::Welcome { version: version::ETCD.to_owned(), features: 0 }
     }
 }
 
@@ -191,17 +189,17 @@ impl Node {
 mod tests {
     use super::*;
 
-    /// A leader that had called again was taken for dead when its old connection was given up.
+    /// Regression test: a leader that had reconnected was considered down when its old connection closed.
     #[test]
-    fn who_has_called_again_is_not_gone() {
-        let callers = Callers::default();
-        let first = callers.on_call(7, Lane::Urgent);
-        let other = callers.on_call(7, Lane::Bulk);
-        let second = callers.on_call(7, Lane::Urgent);
-        assert!(!callers.is_newest(7, Lane::Urgent, first) && callers.is_newest(7, Lane::Bulk, other));
-        assert!(!callers.on_end(7, Lane::Urgent, first));
-        assert!(callers.on_end(7, Lane::Urgent, second));
-        let third = callers.on_call(7, Lane::Urgent);
-        assert!(third > second && callers.on_end(7, Lane::Urgent, third));
+    fn closing_a_replaced_connection_does_not_disconnect_the_peer() {
+        let conns = InboundConns::default();
+        let first = conns.on_open(7, Lane::Urgent);
+        let bulk = conns.on_open(7, Lane::Bulk);
+        let second = conns.on_open(7, Lane::Urgent);
+        assert!(!conns.is_newest(7, Lane::Urgent, first) && conns.is_newest(7, Lane::Bulk, bulk));
+        assert!(!conns.on_close(7, Lane::Urgent, first));
+        assert!(conns.on_close(7, Lane::Urgent, second));
+        let third = conns.on_open(7, Lane::Urgent);
+        assert!(third > second && conns.on_close(7, Lane::Urgent, third));
     }
 }

@@ -1,31 +1,31 @@
-//! Connections between members.
+//! The peer transport, which carries messages between the members of a cluster.
 //!
-//! Every member dials every other one, twice: votes, heartbeats, reads and leases have a connection of their own, so that
-//! they never wait behind entries or a state on its way. A connection carries messages from who dialled it; what comes
-//! back is the answer to its first words and nothing else. So both ends fail alone, and each looks after what it sends.
+//! Each member opens two connections, called *lanes*, to every other member. The urgent lane carries votes,
+//! heartbeats, read-index requests and lease messages, so that they never queue behind the entries and
+//! snapshots on the bulk lane. After the handshake, a connection carries messages in one direction only, from
+//! the member that opened it. The two directions therefore fail independently, and each sender reconnects by
+//! itself.
 //!
-//! Nothing here must arrive. What finds no connection, or too much before it, is dropped, and the replica is told that the
-//! member cannot be reached; raft sends again what is still needed (`engine/src/replica/peer.rs`).
+//! Delivery is not guaranteed. A message is dropped if its connection fails or its queue is full. The replica
+//! is then told that the member is unreachable, and Raft resends what is still needed.
 //!
-//! Who the others are, and where, the roster says. Before a member knows it (a founder until the first leader is elected,
-//! one that joins until it has heard from the leader) it goes by what it was told at its first start, and by what callers
-//! say of themselves. That counts besides the roster, too: a leader that has moved tells a member that is behind where its
-//! answers must go.
+//! Peer URLs normally come from the replicated membership. An initial member does not know the membership
+//! until the first leader is elected, and a joining member does not know it until it hears from the leader.
+//! Until then, the transport uses the member list from bootstrap and the URLs that peers announce in their
+//! handshakes. Announced URLs are also tried later on, after those from the membership, so that a member that
+//! is behind can still reply to a leader whose address has changed.
 
-// Messages on their way to one member.
-mod outbound;
-
-// News that need no message of their own.
-pub(crate) mod piggyback;
-
-// Where it is.
 mod dns_cache;
-
-// Messages that arrive.
 mod inbound;
+mod local_peer;
+mod outbound;
+mod piggyback;
+mod sink;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -33,68 +33,82 @@ use bytes::Bytes;
 use engine::membership::Roster;
 use engine::replica::message::Message;
 use engine::types::Member;
-use net::peer::{self, Hello, Lane};
+use net::peer::{self, Answer, Hello, Lane, Refusal};
 
-use crate::threads::replica::Node;
+use crate::runtime::{Runtime, Stream, reset_affinity};
+use crate::telemetry::logging::Logger;
+use crate::telemetry::metrics::PeerMetrics;
+use crate::telemetry::rate_limit::RejectionLog;
 use crate::tls::Dialer;
 use crate::version;
-use dns_cache::Names;
-use inbound::Callers;
-pub(crate) use inbound::hear;
-use outbound::Link;
+use dns_cache::DnsCache;
+use inbound::{InboundConns, PeerReceiver};
+use local_peer::LocalPeer;
+use outbound::{OutboundConn, PeerConnector};
+pub(crate) use piggyback::Piggyback;
+pub(crate) use sink::PeerSink;
 
-/// Callers that the roster does not name and that are answered all the same.
-const STRANGERS_MAX: usize = 16;
+/// Once this many peers have announced URLs, further announcements are recorded only from known members.
+const ANNOUNCED_PEERS_MAX: usize = 16;
 
-/// Where members are, by their ids.
-type Places = BTreeMap<u64, Vec<String>>;
+/// Peer URLs by member ID.
+type PeerUrls = BTreeMap<u64, Vec<String>>;
 
-/// What members must know of this one, and how they are reached.
+/// The configuration of the transport.
 #[derive(Clone, Debug)]
-pub struct Settings {
-    /// The cluster.
-    pub cluster: u64,
-    /// This member.
-    pub member: u64,
-    /// Where this member is reached, by its flags. They count until the roster names it: later starts need not have them.
+pub(crate) struct TransportConfig {
+    pub cluster_id: u64,
+    pub member_id: u64,
+    /// This member's peer URLs from its flags. They are used only until the membership lists this member,
+    /// because the flag is optional after the first start.
     pub peer_urls: Vec<String>,
-    /// The others, as they were told at the first start.
-    pub others: Vec<Member>,
-    /// What a connection does not acknowledge for so long ends it.
-    pub silence_max: Duration,
+    /// The members that were known at bootstrap. The list may include this member.
+    pub initial_members: Vec<Member>,
+    /// A connection is closed if data that it has sent stays unacknowledged for this long.
+    pub ack_timeout: Duration,
 }
 
-/// All connections to others.
-pub struct Mesh {
-    settings: Settings,
-    /// For members behind TLS.
-    dialer: Dialer,
-    links: RefCell<BTreeMap<u64, Links>>,
-    /// Where this member is reached.
-    peer_urls: RefCell<Vec<String>>,
-    /// Where others say that they are, if the roster says something else or nothing.
-    told: RefCell<Places>,
-    /// What was told changed since the links were made.
-    stale: Cell<bool>,
-    /// Changes of the roster that the links follow.
-    followed: Cell<u64>,
+/// The parts of the replica thread that the transport uses.
+pub(crate) struct TransportDeps<P> {
+    pub runtime: Runtime,
+    pub log: Logger,
+    pub metrics: Rc<PeerMetrics>,
+    /// The read buffer that all connections of the thread share.
+    pub read_buffer: Rc<RefCell<Vec<u8>>>,
+    /// Performs the TLS handshake for `https` and `unixs` peer URLs.
+    pub tls: Dialer,
+    pub sink: Rc<P>,
+}
+
+/// All connections to and from the other members.
+pub(crate) struct Transport<P> {
+    local: Rc<LocalPeer>,
+    sink: Rc<P>,
+    connector: Rc<PeerConnector<P>>,
+    receiver: PeerReceiver<P>,
+    outbound: RefCell<BTreeMap<u64, Lanes>>,
+    /// URLs from bootstrap or from handshakes that differ from those in the membership.
+    announced: RefCell<PeerUrls>,
+    /// Whether `announced` has changed since the outbound connections were last updated.
+    has_new_announcements: Cell<bool>,
+    /// The membership change count that the outbound connections reflect.
+    membership_changes: Cell<u64>,
+    /// Scratch space for encoding a message.
     chunks: RefCell<Vec<Bytes>>,
-    names: Names,
-    callers: Callers,
 }
 
-/// Both ways to one member.
-struct Links {
-    urgent: Rc<Link>,
-    bulk: Rc<Link>,
+/// The two outbound connections to one member.
+struct Lanes {
+    urgent: Rc<OutboundConn>,
+    bulk: Rc<OutboundConn>,
 }
 
-impl Links {
-    fn both(&self) -> [&Rc<Link>; 2] {
+impl Lanes {
+    fn both(&self) -> [&OutboundConn; 2] {
         [&self.urgent, &self.bulk]
     }
 
-    fn of(&self, lane: Lane) -> &Rc<Link> {
+    fn get(&self, lane: Lane) -> &OutboundConn {
         match lane {
             Lane::Urgent => &self.urgent,
             Lane::Bulk => &self.bulk,
@@ -102,120 +116,152 @@ impl Links {
     }
 }
 
-impl Mesh {
-    /// No connection yet.
-    pub fn new(settings: Settings, dialer: Dialer) -> Mesh {
-        let others = settings.others.iter().filter(|other| other.id != settings.member);
-        let told = others.map(|other| (other.id, other.peer_urls.clone())).collect();
-        Mesh {
-            peer_urls: RefCell::new(settings.peer_urls.clone()),
-            settings,
-            dialer,
-            links: RefCell::default(),
-            told: RefCell::new(told),
-            stale: Cell::new(true),
-            followed: Cell::new(0),
+impl<P: PeerSink> Transport<P> {
+    /// Creates the transport. The first call of [`Transport::update_peers`] opens the connections.
+    pub fn new(config: TransportConfig, deps: TransportDeps<P>) -> Transport<P> {
+        let TransportConfig { cluster_id, member_id, peer_urls, initial_members, ack_timeout } = config;
+        let TransportDeps { runtime, log, metrics, read_buffer, tls, sink } = deps;
+        let local = Rc::new(LocalPeer { cluster_id, member_id, peer_urls: RefCell::new(peer_urls) });
+        let others = initial_members.into_iter().filter(|member| member.id != member_id);
+        Transport {
+            receiver: PeerReceiver {
+                runtime,
+                rejections: RejectionLog::new(log.clone()),
+                metrics: Rc::clone(&metrics),
+                read_buffer,
+                sink: Rc::clone(&sink),
+                conns: InboundConns::default(),
+            },
+            connector: Rc::new(PeerConnector {
+                runtime,
+                log,
+                metrics,
+                local: Rc::clone(&local),
+                tls,
+                dns: DnsCache::new(),
+                ack_timeout,
+                sink: Rc::clone(&sink),
+            }),
+            local,
+            sink,
+            outbound: RefCell::default(),
+            announced: RefCell::new(others.map(|member| (member.id, member.peer_urls)).collect()),
+            has_new_announcements: Cell::new(true),
+            membership_changes: Cell::new(0),
             chunks: RefCell::default(),
-            names: Names::new(),
-            callers: Callers::default(),
         }
     }
 
-    /// Makes links to those who are members now, and ends those to others.
-    pub fn follow(&self, node: &Rc<Node>, roster: &Roster, changes: u64) {
-        if self.followed.replace(changes) == changes && !self.stale.take() {
+    /// Opens connections to new peers, updates their URLs, and closes connections to former peers.
+    ///
+    /// `changes` is the replica's count of membership changes. The call does nothing if neither that count
+    /// nor the announced URLs have changed.
+    pub fn update_peers(&self, members: &Roster, changes: u64) {
+        if self.membership_changes.replace(changes) == changes && !self.has_new_announcements.take() {
             return;
         }
-        let own = roster.get(self.settings.member).filter(|own| !own.peer_urls.is_empty());
-        if let Some(own) = own {
-            self.peer_urls.borrow_mut().clone_from(&own.peer_urls);
+        if let Some(own) = members.get(self.local.member_id).filter(|own| !own.peer_urls.is_empty()) {
+            self.local.peer_urls.borrow_mut().clone_from(&own.peer_urls);
         }
-        let mut wanted = places(roster, &mut self.told.borrow_mut());
-        wanted.remove(&self.settings.member);
-        let mut links = self.links.borrow_mut();
-        links.retain(|id, links| {
-            let stays = wanted.contains_key(id);
-            if !stays {
-                links.both().into_iter().for_each(|link| link.end());
-            }
-            stays
-        });
-        for (id, urls) in &wanted {
-            let links = links.entry(*id).or_insert_with(|| Links {
-                urgent: Link::start(node, *id, Lane::Urgent),
-                bulk: Link::start(node, *id, Lane::Bulk),
+        let mut peers = merge_urls(members, &mut self.announced.borrow_mut());
+        peers.remove(&self.local.member_id);
+        let mut outbound = self.outbound.borrow_mut();
+        for (_, lanes) in outbound.extract_if(.., |id, _| !peers.contains_key(id)) {
+            lanes.both().into_iter().for_each(OutboundConn::close);
+        }
+        for (id, urls) in &peers {
+            let lanes = outbound.entry(*id).or_insert_with(|| Lanes {
+                urgent: self.connector.open(*id, Lane::Urgent),
+                bulk: self.connector.open(*id, Lane::Bulk),
             });
-            links.both().into_iter().for_each(|link| link.set_urls(urls));
+            lanes.both().into_iter().for_each(|conn| conn.set_urls(urls));
         }
     }
 
-    /// A member called and said where it is: it is answered at once, and there too.
-    fn meet(&self, roster: &Roster, caller: &Hello) {
-        self.links
-            .borrow()
-            .get(&caller.from)
-            .into_iter()
-            .flat_map(Links::both)
-            .for_each(|link| link.on_called());
-        let mut told = self.told.borrow_mut();
-        let has_room = told.len() < STRANGERS_MAX || told.contains_key(&caller.from);
-        if (has_room || roster.get(caller.from).is_some()) && !caller.peer_urls.is_empty() {
-            told.insert(caller.from, caller.peer_urls.clone());
-            self.stale.set(true);
-        }
-    }
-
-    /// Puts a message on its way. False if it is lost already.
-    pub fn post(&self, message: &Message) -> bool {
-        let links = self.links.borrow();
-        let Some(links) = links.get(&message.to()) else { return false };
-        let link = links.of(Lane::of(message));
-        if !link.has_room() {
+    /// Queues `message` for the next [`Transport::flush`]. Returns `false` if it was dropped because the
+    /// recipient is unknown or its queue is full.
+    pub fn send(&self, message: &Message) -> bool {
+        let outbound = self.outbound.borrow();
+        let conn = outbound.get(&message.to()).map(|lanes| lanes.get(Lane::of(message)));
+        let Some(conn) = conn.filter(|conn| conn.has_capacity()) else {
+            self.connector.metrics.on_send_failure(message.to());
             return false;
-        }
+        };
         let mut chunks = self.chunks.borrow_mut();
         peer::encode(message, &mut chunks);
-        link.push(chunks.drain(..));
+        conn.push(chunks.drain(..));
         true
     }
 
-    /// Sends what was posted: one send for each connection, if the message is short.
+    /// Writes the queued messages to their sockets. Small messages to the same connection share one send.
     pub fn flush(&self) {
-        self.links.borrow().values().flat_map(Links::both).for_each(|link| link.flush());
+        self.outbound.borrow().values().flat_map(Lanes::both).for_each(OutboundConn::flush);
     }
 
-    /// Members that both connections stand to.
-    pub fn reached(&self) -> usize {
-        let stands = |links: &&Links| links.both().into_iter().all(|link| link.is_up());
-        self.links.borrow().values().filter(stands).count()
+    /// Performs the handshake of an inbound peer connection, then delivers its messages until it closes.
+    /// `head` holds the bytes that have already been read from `stream`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why an accepted connection ended. A rejected handshake is not an error.
+    pub async fn serve_peer(
+        &self,
+        stream: Stream,
+        remote: Option<SocketAddr>,
+        head: &[u8],
+    ) -> io::Result<()> {
+        let mut conn = self.receiver.accept(stream, remote, head);
+        let Some(hello) = conn.read_hello().await? else { return Ok(()) };
+        if let Err(reason) = self.validate_hello(&hello) {
+            return conn.reply(Answer::Refused { reason }).await;
+        }
+        self.record_peer(&hello);
+        self.sink.on_handshake();
+        conn.reply(Answer::Welcome { version: version::ETCD.to_owned(), features: 0 }).await?;
+        if remote.is_none_or(|remote| remote.ip().is_loopback()) {
+            // The peer runs on this host. All members on one host pin their replica thread to the same CPU,
+            // the one that handles the disk's interrupts, so pinning would make them compete for it.
+            reset_affinity();
+        }
+        conn.receive_messages(&hello).await
     }
 
-    /// What this member says first.
-    fn hello(&self, to: u64, lane: Lane) -> Hello {
-        Hello {
-            cluster: self.settings.cluster,
-            from: self.settings.member,
-            to,
-            lane,
-            version: version::ETCD.to_owned(),
-            features: 0,
-            peer_urls: self.peer_urls.borrow().clone(),
+    fn validate_hello(&self, hello: &Hello) -> Result<(), Refusal> {
+        self.local.validate_hello(hello)?;
+        if self.sink.is_removed(hello.from) { Err(Refusal::Removed) } else { Ok(()) }
+    }
+
+    /// Records the URLs that a peer has announced. The peer is evidently running, so any reconnection delay
+    /// towards it is cut short.
+    fn record_peer(&self, hello: &Hello) {
+        if let Some(lanes) = self.outbound.borrow().get(&hello.from) {
+            lanes.both().into_iter().for_each(OutboundConn::retry_now);
+        }
+        let mut announced = self.announced.borrow_mut();
+        let has_capacity = announced.len() < ANNOUNCED_PEERS_MAX || announced.contains_key(&hello.from);
+        if (has_capacity || self.sink.is_member(hello.from)) && !hello.peer_urls.is_empty() {
+            announced.insert(hello.from, hello.peer_urls.clone());
+            self.has_new_announcements.set(true);
         }
     }
 }
 
-/// Where each member may be: first where the roster says, then where it was `told`, of which only news are kept.
-fn places(roster: &Roster, told: &mut Places) -> Places {
-    told.retain(|id, urls| {
-        !roster.is_removed(*id) && roster.get(*id).is_none_or(|member| member.peer_urls != *urls)
+/// Returns the URLs to try for each peer: first those in the membership, then any others that it has
+/// announced.
+///
+/// Entries of `announced` are deleted if their member was removed or the membership now has the same URLs.
+fn merge_urls(members: &Roster, announced: &mut PeerUrls) -> PeerUrls {
+    announced.retain(|id, urls| {
+        !members.is_removed(*id) && members.get(*id).is_none_or(|member| member.peer_urls != *urls)
     });
-    let mut places: Places = roster.members().map(|member| (member.id, member.peer_urls.clone())).collect();
-    for (id, urls) in told {
-        let known = places.entry(*id).or_default();
-        let news: Vec<String> = urls.iter().filter(|url| !known.contains(url)).cloned().collect();
-        known.extend(news);
+    let mut merged: PeerUrls =
+        members.members().map(|member| (member.id, member.peer_urls.clone())).collect();
+    for (id, urls) in announced {
+        let known = merged.entry(*id).or_default();
+        let additional: Vec<String> = urls.iter().filter(|url| !known.contains(url)).cloned().collect();
+        known.extend(additional);
     }
-    places
+    merged
 }
 
 #[cfg(test)]
@@ -228,20 +274,22 @@ mod tests {
         urls.iter().map(|url| url.to_string()).collect()
     }
 
-    /// It was answered at its old place, where nobody was, and nothing was committed any more.
+    /// Regression test: replies to a member that had moved went only to its old address, so nothing
+    /// committed.
     #[test]
-    fn a_member_that_moved_is_looked_for_where_it_says_too() {
-        let member = |id, place| Row::Member(Member { id, peer_urls: urls(&[place]), ..Member::default() });
-        let roster = Roster::of_rows(vec![member(1, "http://a:1"), member(2, "http://b:1"), Row::Removed(3)]);
-        let told = [(1, "http://a:1"), (2, "http://b:2"), (3, "http://c:1"), (4, "http://d:1")];
-        let mut told: Places = told.map(|(id, url)| (id, urls(&[url]))).into();
-        let found = places(&roster, &mut told);
+    fn announced_urls_are_tried_after_those_in_the_membership() {
+        let member = |id, url| Row::Member(Member { id, peer_urls: urls(&[url]), ..Member::default() });
+        let members =
+            Roster::of_rows(vec![member(1, "http://a:1"), member(2, "http://b:1"), Row::Removed(3)]);
+        let announced = [(1, "http://a:1"), (2, "http://b:2"), (3, "http://c:1"), (4, "http://d:1")];
+        let mut announced: PeerUrls = announced.map(|(id, url)| (id, urls(&[url]))).into();
+        let merged = merge_urls(&members, &mut announced);
         let expected = [
             (1, urls(&["http://a:1"])),
             (2, urls(&["http://b:1", "http://b:2"])),
             (4, urls(&["http://d:1"])),
         ];
-        assert_eq!(found, expected.into());
-        assert_eq!(told.into_keys().collect::<Vec<_>>(), [2, 4]);
+        assert_eq!(merged, expected.into());
+        assert_eq!(announced.into_keys().collect::<Vec<_>>(), [2, 4]);
     }
 }

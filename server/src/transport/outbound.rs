@@ -1,302 +1,352 @@
-//! One connection to another member, made again whenever it is lost.
+//! Connections to other members: connecting, queueing, sending and reconnecting.
+//!
+//! An [`OutboundConn`] is one lane to one member. The event loop queues messages on it and writes them
+//! directly to the socket. A background task, run by [`PeerConnector`], establishes the connection, sends
+//! whatever the socket did not accept at once, and reconnects after a failure.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use futures_io::{AsyncRead, AsyncWrite};
 use net::dial::{self, Address};
+use net::gocompat::url::{Scheme, Url};
 use net::peer::{Answer, Lane, Refusal, decode_answer};
 
-use crate::runtime::Stream;
-use crate::runtime::notify::Wake;
-use crate::telemetry::metrics::Peer;
-use crate::telemetry::rate_limit::COMPLAINT_INTERVAL;
-use crate::threads::replica::Node;
-use net::gocompat::url::{Scheme, Url};
+use super::dns_cache::DnsCache;
+use super::local_peer::LocalPeer;
+use super::sink::PeerSink;
+use crate::runtime::{LocalNotify, Runtime, Stream};
+use crate::telemetry::logging::Logger;
+use crate::telemetry::metrics::{PeerMetrics, PeerSeries};
+use crate::telemetry::rate_limit::LogRateLimiter;
+use crate::tls::Dialer;
 
-/// Bytes that wait for a connection that stands. More are in flight only while a state is sent, and its window is smaller.
-const QUEUE_MAX: usize = 64 << 20;
+/// Queue size at which an established connection drops new messages. The window of a snapshot transfer is
+/// smaller than this.
+const QUEUE_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes that wait for one that does not stand yet: votes and questions, not entries.
-const OFFLINE_MAX: usize = 256 << 10;
+/// Queue size at which a connection that is not established drops new messages. It is meant to hold votes and
+/// small requests, not entries.
+const DISCONNECTED_QUEUE_BYTES_MAX: usize = 256 << 10;
 
-/// Chunks up to this size leave with their neighbours, by one send.
-const GATHERED_MAX: usize = 16 << 10;
+/// Chunks up to this size are copied into one buffer, so that they share a send.
+const COALESCE_BYTES_MAX: usize = 16 << 10;
 
-/// What a connection and its first words may take, at least and at most.
-const PATIENCE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
+/// Lower bound of the timeout for connecting and completing the handshake.
+const CONNECT_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
-/// Pause after a connection was lost or refused, doubled up to the second.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// Upper bound of the timeout for connecting and completing the handshake.
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
-/// A connection that stood for so long is made again at once. Others may be welcomed and closed time and again.
-const LASTED: Duration = Duration::from_secs(1);
+/// Initial time between the starts of two connection attempts. It doubles after each attempt.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
 
-/// Kinds of trouble with a member that are told in a minute.
-const TROUBLES_MAX: usize = 8;
+/// Maximum time between the starts of two connection attempts.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// How often the way to a member and back is noted.
-const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
+/// A connection that lasted this long resets the backoff. A shorter one does not, because a peer may accept
+/// connections and close them again repeatedly.
+const STABLE_CONNECTION_MIN: Duration = Duration::from_secs(1);
 
-/// One connection to one member.
-pub struct Link {
-    to: u64,
-    lane: Lane,
-    urls: RefCell<Vec<String>>,
-    out: RefCell<Out>,
-    /// Stands, and nothing is before its messages.
-    stream: RefCell<Option<Stream>>,
-    /// The socket takes no more for now, or there are news.
-    bell: Wake,
-    /// The member has called.
-    sign_of_life: Wake,
-    ended: Cell<bool>,
-    counts: Peer,
-    /// When the way there and back was looked at.
-    measured: Cell<Option<Instant>>,
-}
+/// Maximum number of different connection errors that are logged per peer and minute.
+const LOGGED_ERRORS_MAX: usize = 8;
 
-/// Bytes to be sent, in order.
+/// Time between two samples of the round-trip time.
+const ROUND_TRIP_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Encoded messages that are waiting to be sent.
 #[derive(Default)]
-struct Out {
+struct SendBuffer {
     chunks: VecDeque<Bytes>,
-    /// Behind the chunks.
-    gathered: BytesMut,
-    len: usize,
+    /// Small chunks that have been copied together. They come after everything in `chunks`.
+    coalesced: BytesMut,
+    len_bytes: usize,
 }
 
-impl Out {
+impl SendBuffer {
     fn push(&mut self, chunk: Bytes) {
-        self.len += chunk.len();
-        if chunk.len() <= GATHERED_MAX {
-            return self.gathered.extend_from_slice(&chunk);
+        self.len_bytes += chunk.len();
+        if chunk.len() <= COALESCE_BYTES_MAX {
+            return self.coalesced.extend_from_slice(&chunk);
         }
-        self.close();
+        self.seal_coalesced();
         self.chunks.push_back(chunk);
     }
 
-    fn close(&mut self) {
-        if !self.gathered.is_empty() {
-            self.chunks.push_back(self.gathered.split().freeze());
+    /// Moves the coalesced bytes to the end of `chunks`.
+    fn seal_coalesced(&mut self) {
+        if !self.coalesced.is_empty() {
+            self.chunks.push_back(self.coalesced.split().freeze());
         }
-    }
-
-    fn clear(&mut self) {
-        *self = Out::default();
     }
 }
 
-impl Link {
-    /// A link that begins to connect.
-    pub fn start(node: &Rc<Node>, to: u64, lane: Lane) -> Rc<Link> {
-        let link = Rc::new(Link {
-            to,
-            lane,
-            urls: RefCell::default(),
-            out: RefCell::default(),
-            stream: RefCell::default(),
-            bell: Wake::default(),
-            sign_of_life: Wake::default(),
-            ended: Cell::new(false),
-            counts: node.metrics.peer(to),
-            measured: Cell::default(),
-        });
-        let (node, task) = (Rc::clone(node), Rc::clone(&link));
-        let runtime = node.runtime;
-        runtime.spawn_local(async move { task.run(&node).await });
-        link
-    }
+/// One lane to one member. It outlives the individual sockets that carry it.
+pub(super) struct OutboundConn {
+    to: u64,
+    lane: Lane,
+    urls: RefCell<Vec<String>>,
+    queue: RefCell<SendBuffer>,
+    /// The socket, from the end of the handshake until the connection is lost.
+    stream: RefCell<Option<Stream>>,
+    /// Notified when a flush could not send everything, or when the lane is closed.
+    needs_attention: LocalNotify,
+    /// Notified to end the backoff early.
+    retry: LocalNotify,
+    is_closed: Cell<bool>,
+    metrics: Rc<PeerSeries>,
+    round_trip_sampled_at: Cell<Option<Instant>>,
+}
 
-    /// The member is reached there from now on.
+impl OutboundConn {
+    /// Sets the URLs for future connection attempts. An established connection is not affected.
     pub fn set_urls(&self, urls: &[String]) {
         if *self.urls.borrow() != urls {
             *self.urls.borrow_mut() = urls.to_vec();
         }
     }
 
-    /// The member has called, so it is there: a pause before the next attempt ends.
-    pub fn on_called(&self) {
-        self.sign_of_life.ring();
+    /// Shortens the current or next backoff to the minimum, because the peer is known to be running.
+    pub fn retry_now(&self) {
+        self.retry.notify();
     }
 
-    /// Nobody is to be reached there any more.
-    pub fn end(&self) {
-        self.ended.set(true);
-        self.bell.ring();
+    /// Closes the lane permanently and makes its task exit.
+    pub fn close(&self) {
+        self.is_closed.set(true);
+        self.needs_attention.notify();
     }
 
-    /// Whether the connection stands.
-    pub fn is_up(&self) -> bool {
+    fn is_connected(&self) -> bool {
         self.stream.borrow().is_some()
     }
 
-    /// Whether a message is taken.
-    pub fn has_room(&self) -> bool {
-        self.out.borrow().len < if self.is_up() { QUEUE_MAX } else { OFFLINE_MAX }
+    /// Returns whether another message may be queued.
+    pub fn has_capacity(&self) -> bool {
+        let max = if self.is_connected() { QUEUE_BYTES_MAX } else { DISCONNECTED_QUEUE_BYTES_MAX };
+        self.queue.borrow().len_bytes < max
     }
 
-    /// Takes a whole message.
+    /// Queues all chunks of one encoded message.
     pub fn push(&self, chunks: impl Iterator<Item = Bytes>) {
-        let mut out = self.out.borrow_mut();
-        chunks.for_each(|chunk| out.push(chunk));
+        let mut queue = self.queue.borrow_mut();
+        chunks.for_each(|chunk| queue.push(chunk));
     }
 
-    /// Sends what the socket takes now; the link's own task sends the rest.
+    /// Sends as much as the socket accepts without blocking. The lane's task sends the rest.
     pub fn flush(&self) {
-        if self.out.borrow().len > 0
-            && self.is_up()
-            && !matches!(self.send(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())))
+        if self.queue.borrow().len_bytes > 0
+            && self.is_connected()
+            && !matches!(self.poll_send(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())))
         {
-            self.bell.ring();
+            self.needs_attention.notify();
         }
     }
 
-    /// Sends until nothing is left.
-    fn send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let (mut out, mut stream) = (self.out.borrow_mut(), self.stream.borrow_mut());
+    /// Sends until the queue is empty.
+    fn poll_send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let (mut queue, mut stream) = (self.queue.borrow_mut(), self.stream.borrow_mut());
         let Some(stream) = stream.as_mut() else { return Poll::Ready(Ok(())) };
-        out.close();
-        while let Some(chunk) = out.chunks.front_mut() {
-            let sent = std::task::ready!(Pin::new(&mut *stream).poll_write(context, chunk))?;
+        queue.seal_coalesced();
+        while let Some(chunk) = queue.chunks.front_mut() {
+            let sent = ready!(Pin::new(&mut *stream).poll_write(context, chunk))?;
             if sent == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            bytes::Buf::advance(chunk, sent);
+            chunk.advance(sent);
             if chunk.is_empty() {
-                out.chunks.pop_front();
+                queue.chunks.pop_front();
             }
-            out.len -= sent;
-            self.counts.sent_bytes.add(sent as u64);
+            queue.len_bytes -= sent;
+            self.metrics.sent_bytes.inc_by(sent as u64);
         }
-        self.measure(stream);
+        self.sample_round_trip(stream);
         Pin::new(stream).poll_flush(context)
     }
 
-    /// Notes the way there and back from time to time, of the lane whose messages nothing delays.
-    fn measure(&self, stream: &Stream) {
+    /// Records the kernel's round-trip estimate if a sample is due. Only the urgent lane is sampled, because
+    /// large messages do not delay it.
+    fn sample_round_trip(&self, stream: &Stream) {
         let now = Instant::now();
-        let is_due = self.measured.get().is_none_or(|at| now >= at + MEASURE_INTERVAL);
+        let is_due = self.round_trip_sampled_at.get().is_none_or(|at| now >= at + ROUND_TRIP_SAMPLE_INTERVAL);
         if self.lane == Lane::Urgent && is_due {
-            self.measured.set(Some(now));
-            stream.round_trip().into_iter().for_each(|took| self.counts.round_trip.observe_duration(took));
+            self.round_trip_sampled_at.set(Some(now));
+            if let Some(round_trip) = stream.round_trip() {
+                self.metrics.round_trip.observe(round_trip.as_secs_f64());
+            }
         }
     }
 
-    async fn run(&self, node: &Rc<Node>) {
-        let (mut pause, mut attempt, mut patience) = (PAUSE.0, 0, Patience::new());
-        let mut complaints = Complaints::new();
-        while !self.ended.get() {
-            let begun = Instant::now();
-            let dialled = node.runtime.in_time(patience.0, self.dial(node, attempt)).await;
-            let outcome = match dialled.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
+    /// Uses `stream` for this lane until the connection fails (an error) or the lane is closed (`Ok`).
+    async fn run_connected(&self, stream: Stream) -> io::Result<()> {
+        *self.stream.borrow_mut() = Some(stream);
+        let outcome = loop {
+            let mut notified = pin!(self.needs_attention.wait());
+            let polled = poll_fn(|context| match self.poll_connection(context) {
+                Poll::Ready(outcome) => Poll::Ready(Some(outcome)),
+                Poll::Pending => notified.as_mut().poll(context).map(|()| None),
+            });
+            if let Some(outcome) = polled.await {
+                break outcome;
+            }
+        };
+        *self.stream.borrow_mut() = None;
+        outcome
+    }
+
+    /// Sends queued data and watches for the end of the connection. Completes only when it has ended.
+    fn poll_connection(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.is_closed.get() {
+            return Poll::Ready(Ok(()));
+        }
+        if let Poll::Ready(Err(error)) = self.poll_send(context) {
+            return Poll::Ready(Err(error));
+        }
+        // The peer sends nothing after the handshake. Reading only serves to detect that it has disconnected.
+        let mut stream = self.stream.borrow_mut();
+        let stream = stream.as_mut().expect("the stream is set while the connection is polled");
+        Poll::Ready(Err(match ready!(Pin::new(stream).poll_read(context, &mut [0; 16])) {
+            Ok(0) => io::ErrorKind::ConnectionReset.into(),
+            Ok(_) => io::Error::other("peer sent unexpected data on a send-only connection"),
+            Err(error) => error,
+        }))
+    }
+}
+
+/// Opens outbound connections and keeps them connected.
+pub(super) struct PeerConnector<P> {
+    pub runtime: Runtime,
+    pub log: Logger,
+    pub metrics: Rc<PeerMetrics>,
+    pub local: Rc<LocalPeer>,
+    pub tls: Dialer,
+    pub dns: DnsCache,
+    /// A connection is closed if data that it has sent stays unacknowledged for this long.
+    pub ack_timeout: Duration,
+    pub sink: Rc<P>,
+}
+
+impl<P: PeerSink> PeerConnector<P> {
+    /// Creates a lane to member `to` and spawns its task. The caller must set its URLs before yielding.
+    pub fn open(self: &Rc<Self>, to: u64, lane: Lane) -> Rc<OutboundConn> {
+        let conn = Rc::new(OutboundConn {
+            to,
+            lane,
+            urls: RefCell::default(),
+            queue: RefCell::default(),
+            stream: RefCell::default(),
+            needs_attention: LocalNotify::default(),
+            retry: LocalNotify::default(),
+            is_closed: Cell::new(false),
+            metrics: self.metrics.series(to),
+            round_trip_sampled_at: Cell::default(),
+        });
+        self.runtime.spawn_local(Rc::clone(self).keep_connected(Rc::clone(&conn)));
+        conn
+    }
+
+    /// Connects, and reconnects with exponential backoff, until the lane is closed.
+    async fn keep_connected(self: Rc<Self>, conn: Rc<OutboundConn>) {
+        let (mut backoff, mut failures, mut timeout) = (BACKOFF_MIN, 0, ConnectTimeout::new());
+        let mut status_log = ConnectionLog::new();
+        while !conn.is_closed.get() {
+            let started_at = Instant::now();
+            let connected = self.runtime.in_time(timeout.0, self.connect(&conn, failures)).await;
+            let outcome = match connected.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
-                    patience.on_welcomed(begun.elapsed());
-                    complaints.settle(node, self);
-                    *self.stream.borrow_mut() = Some(stream);
-                    let stands = Instant::now();
-                    let lost = self.carry().await;
-                    *self.stream.borrow_mut() = None;
-                    if stands.elapsed() >= LASTED {
-                        pause = PAUSE.0;
+                    timeout.on_connected(started_at.elapsed());
+                    status_log.on_connected(&self.log, &conn);
+                    let connected_at = Instant::now();
+                    let outcome = conn.run_connected(stream).await;
+                    if connected_at.elapsed() >= STABLE_CONNECTION_MIN {
+                        backoff = BACKOFF_MIN;
                     }
-                    lost
+                    outcome
                 }
                 Err(error) => {
-                    attempt += 1;
-                    patience.on_failed();
+                    failures += 1;
+                    timeout.on_failed();
                     Err(error)
                 }
             };
-            // Half a message may be on its way, and what is whole is old before the next connection stands.
-            self.out.borrow_mut().clear();
-            if self.ended.get() {
+            // The first queued message may have been sent in part, and the others would be stale by the time
+            // the next connection is established.
+            conn.queue.take();
+            if conn.is_closed.get() {
                 return;
             }
-            if self.lane == Lane::Bulk {
-                node.on_unreachable(self.to);
+            if conn.lane == Lane::Bulk {
+                self.metrics.on_send_failure(conn.to);
+                self.sink.on_unreachable(conn.to);
             }
             if let Err(error) = outcome {
-                complaints.log(node, self, &error);
+                status_log.on_error(&self.log, &conn, &error);
             }
-            // The shortest pause is kept, or two that welcome and drop each other would never rest.
-            node.runtime.sleep(PAUSE.0.saturating_sub(begun.elapsed())).await;
-            node.runtime.in_time(pause.saturating_sub(begun.elapsed()), self.sign_of_life.wait()).await;
-            pause = (pause * 2).min(PAUSE.1);
+            // The minimum backoff cannot be cut short. Otherwise two members that keep accepting and dropping
+            // each other's connections would trigger each other in a busy loop.
+            self.runtime.sleep(BACKOFF_MIN.saturating_sub(started_at.elapsed())).await;
+            self.runtime.in_time(backoff.saturating_sub(started_at.elapsed()), conn.retry.wait()).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// Sends what `flush` could not, until the connection is lost or nobody wants it any more.
-    async fn carry(&self) -> io::Result<()> {
-        loop {
-            let mut news = pin!(self.bell.wait());
-            let lost = poll_fn(|context| {
-                if self.ended.get() {
-                    return Poll::Ready(Some(Ok(())));
-                }
-                if let Poll::Ready(Err(error)) = self.send(context) {
-                    return Poll::Ready(Some(Err(error)));
-                }
-                let mut nothing = [0; 16];
-                let mut stream = self.stream.borrow_mut();
-                let stream = stream.as_mut().expect("it stands until this ends");
-                match Pin::new(stream).poll_read(context, &mut nothing) {
-                    Poll::Ready(Ok(0)) => Poll::Ready(Some(Err(io::ErrorKind::ConnectionReset.into()))),
-                    Poll::Ready(Ok(_)) => Poll::Ready(Some(Err(io::Error::other("it talks back")))),
-                    Poll::Ready(Err(error)) => Poll::Ready(Some(Err(error))),
-                    Poll::Pending => news.as_mut().poll(context).map(|()| None),
-                }
-            });
-            if let Some(lost) = lost.await {
-                return lost;
-            }
-        }
-    }
-
-    /// A connection that was welcomed. Each attempt asks at the next URL, and when all had their turn at the next address of
-    /// their names.
-    async fn dial(&self, node: &Rc<Node>, attempt: usize) -> io::Result<Stream> {
-        let (url, round) = {
-            let urls = self.urls.borrow();
+    /// Makes one connection attempt, including the handshake. Each failure moves on to the peer's next URL,
+    /// and each pass through the URLs moves on to the next address of their host names.
+    async fn connect(&self, conn: &OutboundConn, failures: usize) -> io::Result<Stream> {
+        let (url, pass) = {
+            let urls = conn.urls.borrow();
             let count = urls.len().max(1);
-            let url = urls.get(attempt % count).cloned();
-            (url.ok_or_else(|| io::Error::other("it has no peer URL"))?, attempt / count)
+            let url = urls.get(failures % count).cloned();
+            (url.ok_or_else(|| io::Error::other("the member has no peer URL"))?, failures / count)
         };
         let url = Url::parse(&url).map_err(io::Error::other)?;
-        self.greet(node, &url, round).await
+        let address = self.resolve(&url, pass).await?;
+        let mut stream = self.runtime.dial(dial::dial(&address, self.ack_timeout)?)?;
+        if url.scheme().is_secure() {
+            stream = self.tls.secure(stream, url.host()).await?;
+        }
+        self.handshake(&mut stream, conn).await?;
+        Ok(stream)
     }
 
-    async fn greet(&self, node: &Rc<Node>, url: &Url, round: usize) -> io::Result<Stream> {
-        let mesh = &node.mesh;
-        let address = address_of(node, url, round).await?;
-        let mut stream = node.runtime.dial(dial::dial(&address, mesh.settings.silence_max)?)?;
-        if url.scheme().is_secure() {
-            stream = mesh.dialer.secure(stream, url.host()).await?;
+    async fn resolve(&self, url: &Url, pass: usize) -> io::Result<Address> {
+        if matches!(url.scheme(), Scheme::Unix | Scheme::Unixs) {
+            return Ok(Address::Unix(url.address().into()));
         }
-        stream.send(&mesh.hello(self.to, self.lane).encode()).await?;
-        let mut heard = Vec::new();
+        if let (Ok(ip), Ok(port)) = (url.host().parse::<IpAddr>(), url.port().parse()) {
+            return Ok(Address::Tcp(SocketAddr::new(ip, port)));
+        }
+        self.dns.resolve(self.runtime, url.address(), pass).await.map(Address::Tcp)
+    }
+
+    /// Sends this member's hello and waits for the peer to accept it.
+    async fn handshake(&self, stream: &mut Stream, conn: &OutboundConn) -> io::Result<()> {
+        stream.send(&self.local.hello(conn.to, conn.lane).encode()).await?;
+        let mut response = Vec::new();
         loop {
             let mut chunk = [0; 512];
             let len = stream.receive(&mut chunk).await?;
             if len == 0 {
                 return Err(io::Error::other(
-                    "it closed the connection without an answer: is it another program?",
+                    "peer closed the connection during the handshake; check that the URL belongs to a \
+                     Kontiki member",
                 ));
             }
-            heard.extend_from_slice(&chunk[..len]);
-            match decode_answer(&heard).map_err(|error| io::Error::other(error.to_string()))? {
+            response.extend_from_slice(&chunk[..len]);
+            match decode_answer(&response).map_err(|error| io::Error::other(error.to_string()))? {
                 None => {}
-                Some((Answer::Welcome { .. }, _)) => return Ok(stream),
+                Some((Answer::Welcome { .. }, _)) => return Ok(()),
                 Some((Answer::Refused { reason }, _)) => {
                     if reason == Refusal::Removed {
-                        node.on_told_removed();
+                        self.sink.on_local_member_removed();
                     }
                     return Err(io::Error::other(reason.to_string()));
                 }
@@ -305,77 +355,63 @@ impl Link {
     }
 }
 
-/// Where a URL leads to, the next time round perhaps elsewhere.
-async fn address_of(node: &Rc<Node>, url: &Url, round: usize) -> io::Result<Address> {
-    if matches!(url.scheme(), Scheme::Unix | Scheme::Unixs) {
-        return Ok(Address::Unix(url.address().into()));
-    }
-    if let (Ok(ip), Ok(port)) = (url.host().parse::<IpAddr>(), url.port().parse()) {
-        return Ok(Address::Tcp(SocketAddr::new(ip, port)));
-    }
-    node.mesh.names.address_of(node.runtime, url.address(), round).await.map(Address::Tcp)
-}
+/// The timeout for the next connection attempt, adapted to how long the last successful one took.
+///
+/// The packet loss that broke a connection often drops the SYN of the next one as well. The kernel
+/// retransmits a SYN only after one second, which is a whole election timeout. Starting a new attempt is
+/// faster.
+struct ConnectTimeout(Duration);
 
-/// How long the next attempt to connect may take. What ended a connection often takes the first packet of the next one too, and
-/// the kernel sends that again only after a second: a whole election timeout. A new attempt is sooner.
-struct Patience(Duration);
-
-impl Patience {
-    fn new() -> Patience {
-        Patience(PATIENCE.1)
+impl ConnectTimeout {
+    fn new() -> ConnectTimeout {
+        ConnectTimeout(CONNECT_TIMEOUT_MAX)
     }
 
-    /// Members that are far away take their time each time.
-    fn on_welcomed(&mut self, took: Duration) {
-        self.0 = (took * 4).clamp(PATIENCE.0, PATIENCE.1);
+    /// Sets the timeout to a multiple of `took`, so that distant members get more time.
+    fn on_connected(&mut self, took: Duration) {
+        self.0 = (took * 4).clamp(CONNECT_TIMEOUT_MIN, CONNECT_TIMEOUT_MAX);
     }
 
-    /// Slowly: more often than not it was another packet that was lost, and the way is as short as before.
+    /// Raises the timeout only slightly, because a failure more often means packet loss than higher latency.
     fn on_failed(&mut self) {
-        self.0 = (self.0 * 5 / 4).min(PATIENCE.1);
+        self.0 = (self.0 * 5 / 4).min(CONNECT_TIMEOUT_MAX);
     }
 }
 
-/// What was said of a member that cannot be reached: each trouble once a minute, and that it is over.
-struct Complaints {
-    said: BTreeMap<String, Instant>,
-    /// The last line was no good news.
-    is_open: bool,
+/// Logs when the connection to a peer is lost and restored. Only the urgent lane logs, on behalf of both
+/// lanes.
+struct ConnectionLog {
+    /// Keyed by error text, because a peer with several addresses can alternate between different errors.
+    errors: LogRateLimiter<String>,
+    /// Whether the most recent message said that the connection was established.
+    logged_as_connected: bool,
 }
 
-impl Complaints {
-    fn new() -> Complaints {
-        Complaints { said: BTreeMap::new(), is_open: true }
+impl ConnectionLog {
+    fn new() -> ConnectionLog {
+        ConnectionLog { errors: LogRateLimiter::new(LOGGED_ERRORS_MAX), logged_as_connected: false }
     }
 
-    /// Whether a trouble is worth a line. Those of a member take turns when it has several addresses.
-    fn is_news(&mut self, now: Instant, trouble: &str) -> bool {
-        self.said.retain(|_, at| now < *at + COMPLAINT_INTERVAL);
-        let is_news = self.said.len() < TROUBLES_MAX && !self.said.contains_key(trouble);
-        if is_news {
-            self.said.insert(trouble.to_owned(), now);
-            self.is_open = true;
-        }
-        is_news
+    fn should_log_error(&mut self, now: Instant, error: &str) -> bool {
+        self.errors.check(now, error.to_owned()).is_some()
     }
 
-    fn log(&mut self, node: &Node, link: &Link, error: &io::Error) {
+    fn on_error(&mut self, log: &Logger, conn: &OutboundConn, error: &io::Error) {
         let error = error.to_string();
-        // One of both lanes speaks for both.
-        if link.lane == Lane::Urgent && self.is_news(Instant::now(), &error) {
-            let (peer, urls) = (format!("{:x}", link.to), link.urls.borrow().join(","));
-            node.log.warn(
+        if conn.lane == Lane::Urgent && self.should_log_error(Instant::now(), &error) {
+            self.logged_as_connected = false;
+            let (peer, urls) = (format!("{:x}", conn.to), conn.urls.borrow().join(","));
+            log.warn(
                 "lost TCP streaming connection with remote peer",
                 &[("remote-peer-id", &peer), ("remote-peer-urls", &urls), ("error", &error)],
             );
         }
     }
 
-    fn settle(&mut self, node: &Node, link: &Link) {
-        if link.lane == Lane::Urgent && std::mem::take(&mut self.is_open) {
-            let peer = format!("{:x}", link.to);
-            node.log
-                .info("established TCP streaming connection with remote peer", &[("remote-peer-id", &peer)]);
+    fn on_connected(&mut self, log: &Logger, conn: &OutboundConn) {
+        if conn.lane == Lane::Urgent && !std::mem::replace(&mut self.logged_as_connected, true) {
+            let peer = format!("{:x}", conn.to);
+            log.info("established TCP streaming connection with remote peer", &[("remote-peer-id", &peer)]);
         }
     }
 }
@@ -384,27 +420,27 @@ impl Complaints {
 mod tests {
     use super::*;
 
-    /// Packets that were lost for 60 ms kept members apart for one or two seconds.
+    /// Regression test: 60 ms of packet loss disconnected members for one to two seconds.
     #[test]
-    fn a_near_member_is_dialled_again_before_the_kernel_would() {
+    fn nearby_peer_is_retried_before_the_kernel_retransmits() {
         for (took, expected) in [(1, [250, 312, 390, 488]), (300, [1200, 1500, 1875, 2000])] {
-            let mut patience = Patience::new();
-            patience.on_welcomed(Duration::from_millis(took));
+            let mut timeout = ConnectTimeout::new();
+            timeout.on_connected(Duration::from_millis(took));
             for millis in expected {
-                assert_eq!(patience.0.as_millis(), millis, "the last connection took {took} ms");
-                patience.on_failed();
+                assert_eq!(timeout.0.as_millis(), millis, "the last connection took {took} ms");
+                timeout.on_failed();
             }
         }
     }
 
     #[test]
-    fn troubles_that_take_turns_are_told_once_a_minute_each() {
-        let (mut complaints, start) = (Complaints::new(), Instant::now());
-        let mut told = |second| {
-            let trouble = ["timed out", "connection refused"][second as usize % 2];
-            complaints.is_news(start + Duration::from_secs(second), trouble)
+    fn alternating_errors_are_each_logged_once_a_minute() {
+        let (mut status_log, start) = (ConnectionLog::new(), Instant::now());
+        let mut is_logged = |second| {
+            let error = ["timed out", "connection refused"][second as usize % 2];
+            status_log.should_log_error(start + Duration::from_secs(second), error)
         };
-        let seconds = (0..120).filter(|second| told(*second)).collect::<Vec<u64>>();
+        let seconds = (0..120).filter(|second| is_logged(*second)).collect::<Vec<u64>>();
         assert_eq!(seconds, [0, 1, 60, 61]);
     }
 }

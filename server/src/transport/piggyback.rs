@@ -1,59 +1,64 @@
-//! News of a commit ride on the next append, where one is about to come.
+//! Delays commit updates briefly, so that the next append can carry them.
 //!
-//! A client that writes again as soon as it is answered would have each follower woken twice a write, and its next entry wait
-//! behind the news of the one before. So those are held for a moment, as TCP holds an ACK in a dialogue (RFC 1122 §4.2.3.2), but
-//! only if the last answer was followed so soon, and no write through another member waits for them.
+//! A *commit update* is an append without entries, which only tells a follower the new commit index. If a
+//! client writes again as soon as it has its response, sending each update separately would wake every
+//! follower twice per write, and the next entry would queue behind the previous update. The leader therefore
+//! holds updates for a moment, like a delayed TCP ACK (RFC 1122 §4.2.3.2). It does so only if the previous
+//! response was followed that quickly by a new entry, and if no write that came through another member is
+//! waiting for the update.
 
 use std::time::{Duration, Instant};
 
 use engine::replica::message::Message;
 
-/// An append is about to come if it does within this time; nothing is held for longer.
-const SOON: Duration = Duration::from_micros(300);
+/// Maximum time for which a commit update is held after the responses were produced.
+const COMMIT_DELAY_MAX: Duration = Duration::from_micros(300);
 
-/// Appends without entries that have not left.
+/// The commit updates that have not been sent yet, at most one per follower.
 #[derive(Debug, Default)]
 pub(crate) struct Piggyback {
     held: Vec<Message>,
-    /// When own clients were answered, if no entries have left since.
-    answered_at: Option<Instant>,
-    /// The last time, they did soon.
-    is_dialogue: bool,
+    /// The time at which this member's own clients got responses, if no entries have been sent since.
+    responded_at: Option<Instant>,
+    /// Whether the previous responses were followed by new entries within [`COMMIT_DELAY_MAX`].
+    expects_next_write: bool,
 }
 
 impl Piggyback {
-    /// Gives `message` back unless it may wait until the end of the turn at least.
+    /// Holds `message` if it is a commit update. Returns any other message, which must be sent now.
     pub fn offer(&mut self, now: Instant, message: Message) -> Option<Message> {
         let Some(count) = message.appended() else { return Some(message) };
-        // It says all that an earlier one did.
+        // Any append carries the commit index, so it supersedes a held update for the same follower.
         self.held.retain(|held| held.to() != message.to());
         if count == 0 {
             self.held.push(message);
             return None;
         }
-        if let Some(answered_at) = self.answered_at.take() {
-            self.is_dialogue = now < answered_at + SOON;
+        if let Some(responded_at) = self.responded_at.take() {
+            self.expects_next_write = now < responded_at + COMMIT_DELAY_MAX;
         }
         Some(message)
     }
 
-    /// A turn has applied entries, which `are_own` if clients of this member asked for all of them.
-    pub fn on_applied(&mut self, now: Instant, are_own: bool) {
-        self.answered_at = are_own.then(|| self.answered_at.unwrap_or(now));
+    /// Records that an iteration applied entries. `are_local` is whether all of them were proposed by clients
+    /// of this member.
+    pub fn on_applied(&mut self, now: Instant, are_local: bool) {
+        self.responded_at = are_local.then(|| self.responded_at.unwrap_or(now));
     }
 
-    /// How much longer what is held may wait; none if it must leave, or there is nothing.
-    pub fn patience(&self, now: Instant) -> Option<Duration> {
-        let answered_at = self.answered_at.filter(|_| self.is_dialogue && !self.held.is_empty())?;
-        (answered_at + SOON).checked_duration_since(now)
+    /// Returns how much longer the held updates may wait, or `None` if they must be sent now or there are
+    /// none.
+    pub fn remaining_delay(&self, now: Instant) -> Option<Duration> {
+        let responded_at = self.responded_at.filter(|_| self.expects_next_write && !self.held.is_empty())?;
+        (responded_at + COMMIT_DELAY_MAX).checked_duration_since(now)
     }
 
-    /// Whether anything is held.
+    /// Returns whether any update is being held.
     pub fn is_holding(&self) -> bool {
         !self.held.is_empty()
     }
 
-    /// All that is held.
+    /// Removes and returns the held updates.
     pub fn release(&mut self) -> Vec<Message> {
         std::mem::take(&mut self.held)
     }
@@ -79,19 +84,22 @@ mod tests {
     }
 
     #[test]
-    fn news_wait_only_in_a_dialogue_and_only_for_a_moment() {
+    fn commit_updates_are_delayed_briefly_and_only_for_back_to_back_local_writes() {
         let (mut piggyback, mut now) = (Piggyback::default(), Instant::now());
-        let soon = SOON / 2;
-        for (are_own, patience, next_after) in [
+        let soon = COMMIT_DELAY_MAX / 2;
+        for (are_local, remaining_delay, next_after) in [
             (true, None, soon),
-            (true, Some(SOON), soon),
+            (true, Some(COMMIT_DELAY_MAX), soon),
             (false, None, soon),
-            (true, Some(SOON), 2 * SOON),
+            (true, Some(COMMIT_DELAY_MAX), 2 * COMMIT_DELAY_MAX),
             (true, None, soon),
         ] {
             assert_eq!([2, 3].map(|to| piggyback.offer(now, append(to, 0))), [None, None]);
-            piggyback.on_applied(now, are_own);
-            assert_eq!([now, now + 2 * SOON].map(|at| piggyback.patience(at)), [patience, None]);
+            piggyback.on_applied(now, are_local);
+            assert_eq!(
+                [now, now + 2 * COMMIT_DELAY_MAX].map(|at| piggyback.remaining_delay(at)),
+                [remaining_delay, None]
+            );
             now += next_after;
             assert_eq!(piggyback.offer(now, append(2, 1)), Some(append(2, 1)));
             assert_eq!(piggyback.release(), [append(3, 0)]);

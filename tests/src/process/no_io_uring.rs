@@ -26,7 +26,7 @@ const REFUSALS: [(&str, &str); 2] =
     [("io_uring", "seccomp profile: allow io_uring_setup"), ("memlock", "(ulimit -l, LimitMEMLOCK=")];
 
 /// How the warning begins, and whom it must name.
-const WARNING: &str = "io_uring cannot be used; the portable driver takes its place";
+const WARNING: &str = "io_uring is not available; falling back to the epoll backend";
 const CURES: [&str; 3] =
     ["tuning/host/seccomp.json", "tuning/host/kontiki.service", "docs/internals/io-backends.md"];
 

@@ -1,8 +1,7 @@
-//! One log line: its level, its fields, its two forms.
+//! Formats one log message as JSON or as console text.
 //!
-//! Keys, their order, the time stamp and the short caller are those of etcd's zap configuration
-//! (`logutil/zap.go`). Rendering never fails and never grows without bound: a text field is cut at
-//! [`TEXT_BYTES_MAX`].
+//! The keys, their order, the timestamp and the abbreviated caller match etcd's zap configuration
+//! (`logutil/zap.go`). Formatting cannot fail. Strings are truncated at [`TEXT_BYTES_MAX`].
 
 use std::fmt::{self, Write as _};
 use std::panic::Location;
@@ -12,30 +11,32 @@ use std::time::Duration;
 use net::gocompat::duration::GoDuration;
 use net::gocompat::url::Url;
 
-/// Bytes of one text within a line; longer ones are cut with an ellipsis.
+/// Maximum length of the message and of each string field. Longer strings are truncated and end in `...`.
 const TEXT_BYTES_MAX: usize = 16 * 1024;
 
-/// How urgent a line is, least first.
+/// The severity of a log message, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// For developers.
+    /// Detail for developers.
     Debug,
-    /// Normal work.
+    /// Normal operation.
     Info,
-    /// Odd, and handled.
+    /// An unexpected condition that the server has handled.
     Warn,
-    /// A person must look.
+    /// A condition that needs an operator's attention.
     Error,
-    /// Our own mistake, survived. Only as a filter here.
+    /// zap's level for recoverable internal errors. It is accepted as a threshold, but nothing is logged at
+    /// it.
     Dpanic,
-    /// Our own mistake. Only as a filter here.
+    /// zap's level for panics. It is accepted as a threshold, but nothing is logged at it.
     Panic,
-    /// The last line of a process.
+    /// An error that makes the process exit.
     Fatal,
 }
 
 impl Level {
-    /// Reads a level as zap does: any case, and nothing means info.
+    /// Parses a level name as zap does: case is ignored, and the empty string means `info`. Returns `None`
+    /// for an unknown name.
     pub fn parse(text: &str) -> Option<Level> {
         Some(match text.to_ascii_lowercase().as_str() {
             "debug" => Level::Debug,
@@ -49,7 +50,7 @@ impl Level {
         })
     }
 
-    /// Lower-case name, as in the `level` key.
+    /// Returns the lower-case name that is used for the `level` key.
     pub fn name(self) -> &'static str {
         match self {
             Level::Debug => "debug",
@@ -63,31 +64,31 @@ impl Level {
     }
 }
 
-/// How lines look.
+/// The output format, selected with `--log-format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
-    /// Tabs between the parts, fields as JSON at the end.
+    /// Tab-separated columns, followed by the fields as a JSON object.
     Console,
 }
 
-/// A line before it is bytes.
+/// A log message that has not been formatted yet.
 pub struct Event<'a> {
-    /// Level.
+    /// The severity.
     pub level: Level,
-    /// Name of the logger, if it has one.
+    /// The value of the `logger` key, if the logger is named.
     pub logger: Option<&'static str>,
-    /// Where in the source it was logged.
+    /// The source location of the logging call.
     pub caller: &'static Location<'static>,
-    /// Message.
+    /// The message text.
     pub msg: &'a str,
-    /// Fields, in order.
+    /// Key-value pairs, in output order.
     pub fields: &'a [(&'a str, &'a dyn Value)],
 }
 
 impl Event<'_> {
-    /// The line, newline included.
+    /// Returns the formatted line, including the trailing newline.
     pub fn render(&self, format: Format, now: &jiff::Zoned) -> Vec<u8> {
         let mut out = String::with_capacity(256);
         match format {
@@ -132,7 +133,7 @@ impl Event<'_> {
         }
         push_caller(out, self.caller);
         out.push('\t');
-        // A newline in a message must not look like a line of its own.
+        // Newlines are escaped so that a message cannot appear to be several log lines.
         out.push_str(&cut(self.msg).replace('\n', "\\n"));
         if self.fields.is_empty() {
             return;
@@ -148,7 +149,7 @@ impl Event<'_> {
     }
 }
 
-/// `2026-01-02T03:04:05.000006Z`, or `+hhmm` in place of the Z.
+/// Appends a timestamp such as `2026-01-02T03:04:05.000006Z`. Outside UTC, `+hhmm` replaces the `Z`.
 fn push_time(out: &mut String, now: &jiff::Zoned) {
     let _ = write!(out, "{}", now.strftime("%Y-%m-%dT%H:%M:%S%.6f"));
     match now.offset().seconds() {
@@ -157,7 +158,8 @@ fn push_time(out: &mut String, now: &jiff::Zoned) {
     }
 }
 
-/// `bin/node.rs:12`: the crate and the file, as zap writes package and file.
+/// Appends the folder, file and line, such as `threads/replica.rs:12`, in the way that zap writes the package
+/// and file. A folder named `src` is skipped in favour of the crate's folder.
 fn push_caller(out: &mut String, caller: &Location<'_>) {
     let mut parts = caller.file().rsplit('/').filter(|part| *part != "src");
     let file = parts.next().unwrap_or("");
@@ -175,9 +177,9 @@ fn cut(text: &str) -> std::borrow::Cow<'_, str> {
     format!("{}...", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]).into()
 }
 
-/// What a field may hold.
+/// A type that can be the value of a log field.
 pub trait Value {
-    /// Appends the value as JSON.
+    /// Appends the value to `out` as JSON.
     fn write_json(&self, out: &mut String);
 }
 
@@ -206,7 +208,7 @@ impl Value for bool {
 }
 
 impl Value for f64 {
-    /// JSON knows no infinities: they are written as text, as zap does.
+    /// JSON cannot represent infinity or NaN, so they are written as strings, as zap does.
     fn write_json(&self, out: &mut String) {
         let _ = if self.is_finite() { write!(out, "{self}") } else { write!(out, "\"{self}\"") };
     }
@@ -279,14 +281,14 @@ mod tests {
         let now: jiff::Zoned = format!("2026-11-24T22:07:58.019050{zone}").parse().unwrap();
         let event = Event { level: Level::Warn, logger: None, caller: Location::caller(), msg, fields };
         let line = String::from_utf8(event.render(format, &now)).unwrap();
-        // The line number moves with every edit of this file.
+        // Replace the line number, which changes whenever this file is edited.
         let colon = line.find("event.rs:").unwrap() + "event.rs:".len();
         let digits = line[colon..].find(|c: char| !c.is_ascii_digit()).unwrap();
         format!("{}N{}", &line[..colon], &line[colon + digits..])
     }
 
     #[test]
-    fn json_lines() {
+    fn json_format_escapes_strings_and_keeps_field_order() {
         let head =
             r#"{"level":"warn","ts":"2026-11-24T22:07:58.019050Z","caller":"logging/event.rs:N","msg":"#;
         let check = |msg: &str, fields: &[(&str, &dyn Value)], rest: &str| {
@@ -309,13 +311,13 @@ mod tests {
     }
 
     #[test]
-    fn the_zone_is_an_offset_without_a_colon() {
+    fn time_zone_is_written_as_an_offset_without_a_colon() {
         let line = render(Format::Json, "+02:00[Europe/Helsinki]", "m", &[]);
         assert!(line.contains("22:07:58.019050+0200\""), "{line}");
     }
 
     #[test]
-    fn console_lines() {
+    fn console_format_uses_tabs_and_escapes_newlines() {
         assert_eq!(
             render(Format::Console, "Z[UTC]", "hello\nworld", &[("a", &"b"), ("n", &1u64)]),
             "2026-11-24T22:07:58.019050Z\twarn\tlogging/event.rs:N\thello\\nworld\t{\"a\": \"b\", \"n\": 1}\n"
@@ -323,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_text_is_cut_between_characters() {
+    fn long_text_is_truncated_at_a_character_boundary() {
         let text = "\u{e9}".repeat(TEXT_BYTES_MAX);
         let line = render(Format::Json, "Z[UTC]", &text, &[]);
         assert!(line.len() < TEXT_BYTES_MAX + 200, "{}", line.len());
@@ -331,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_read_as_zap_reads_them() {
+    fn level_names_are_parsed_like_zap() {
         for (text, level) in [
             ("debug", Some(Level::Debug)),
             ("INFO", Some(Level::Info)),

@@ -1,18 +1,18 @@
-//! Log lines as etcd writes them, without ever making the caller wait.
+//! Structured logging in etcd's format that never blocks the caller.
 //!
-//! A line is one JSON object (or one tab-separated console line) with etcd's keys: `level`, `ts`, `caller`,
-//! `msg`, then the fields. The caller renders it and hands it to a bounded queue; a thread of its own writes
-//! it out, so a stalled terminal or disk stalls no core. When the queue is full the line is dropped and
-//! counted, and the count is reported as soon as there is room. Lines are written as soon as the thread sees
-//! them: nothing waits in a buffer.
+//! Each message is one line: a JSON object, or tab-separated text in console format. The keys are etcd's:
+//! `level`, `ts`, `caller` and `msg`, followed by the fields. The calling thread formats the line and puts it
+//! in a bounded queue. A dedicated thread writes it out, so a stalled terminal or disk cannot stall an event
+//! loop. If the queue is full, the line is dropped, and the number of dropped lines is logged with the next
+//! write. The writer thread does not delay output to fill a buffer.
 //!
 //! ```text
-//!  core ── render ──► queue (QUEUE_LINES_MAX) ──► writer thread ──► stderr, stdout, files
-//!                        │ full: dropped += 1
+//!  caller ── render ──► queue (QUEUE_LINES_MAX) ──► writer thread ──► stderr, stdout, files
+//!                          │ full: dropped += 1
 //! ```
 //!
-//! Differences from etcd's zap, on purpose: no sampling of equal messages (the queue is the bound), no stack
-//! traces. A [`Logger`] is passed to whoever logs; there is no global one.
+//! Unlike etcd's logger (zap), this one does not sample repeated messages, since the queue already bounds the
+//! output, and it writes no stack traces. There is no global logger: each component receives a [`Logger`].
 
 mod event;
 mod outputs;
@@ -27,35 +27,37 @@ pub use event::{Event, Format, Level, Value};
 pub use outputs::Output;
 use outputs::Sink;
 
-/// Lines that may wait for the writer thread. At a usual 300 bytes a line this is about 1 MiB.
+/// Capacity of the queue. At a typical 300 bytes per line, a full queue takes about 1 MiB.
 const QUEUE_LINES_MAX: usize = 4096;
 
-/// Bytes the writer gathers into one write when lines come faster than the output takes them.
+/// The writer combines queued lines into one write until the batch reaches this size.
 const WRITE_BYTES_MAX: usize = 64 * 1024;
 
-/// How long a flush waits for a stuck output before it gives up.
+/// Maximum time that [`Logger::flush`] waits for a blocked output.
 const FLUSH_WAIT: Duration = Duration::from_secs(5);
+/// Delay before a flush tries again to add its marker to a full queue.
 const FLUSH_RETRY: Duration = Duration::from_millis(1);
 
-/// What to log and where to.
+/// The logging configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Least level that is written.
+    /// Messages below this level are discarded.
     pub level: Level,
-    /// Form of the lines.
+    /// The format of each line.
     pub format: Format,
-    /// Where they go; none discards them.
+    /// The destinations. If the list is empty, all messages are discarded.
     pub outputs: Vec<Output>,
 }
 
 impl Default for Options {
-    /// JSON from info up on stderr: what etcd does before it has read its flags.
+    /// Returns the settings that etcd uses before it has parsed its flags: JSON on standard error, at level
+    /// `info`.
     fn default() -> Options {
         Options { level: Level::Info, format: Format::Json, outputs: vec![Output::Stderr] }
     }
 }
 
-/// A handle to log with. Cheap to clone, and usable from any thread.
+/// A handle for writing log messages. It is cheap to clone and can be used from any thread.
 #[derive(Clone, Debug)]
 pub struct Logger {
     level: Level,
@@ -68,14 +70,17 @@ pub struct Logger {
 #[derive(Debug)]
 enum Message {
     Line(Vec<u8>),
-    /// Answered when everything queued before it is written.
+    /// A marker that the writer acknowledges once it has written everything queued before it.
     Flush(SyncSender<()>),
 }
 
 impl Logger {
-    /// Opens the outputs and starts the writer thread, which ends when the last handle is gone.
+    /// Opens the outputs and starts the writer thread. The thread exits when the last handle is dropped.
     ///
-    /// Fails when a log file cannot be opened, with a sentence naming it.
+    /// # Errors
+    ///
+    /// Returns an error message if a log file cannot be opened or the thread cannot be started. For a file,
+    /// the message is etcd's and contains the path.
     pub fn open(options: &Options) -> Result<Logger, String> {
         let sinks = options.outputs.iter().map(Sink::open).collect::<Result<Vec<_>, _>>()?;
         let (queue, lines) = sync_channel(QUEUE_LINES_MAX);
@@ -88,17 +93,17 @@ impl Logger {
         Ok(Logger { level: options.level, format: options.format, name: None, queue, dropped })
     }
 
-    /// The same logger under a name: etcd's `logger` key, for example `raft`.
+    /// Returns a handle that adds etcd's `logger` key with the value `name`, for example `raft`.
     pub fn named(&self, name: &'static str) -> Logger {
         Logger { name: Some(name), ..self.clone() }
     }
 
-    /// Whether lines of `level` are written at all.
+    /// Returns whether messages of `level` are written.
     pub fn enabled(&self, level: Level) -> bool {
         level >= self.level
     }
 
-    /// Logs at debug level. Fields are `("key", &value)` pairs in the order they shall appear.
+    /// Logs at debug level. `fields` are `("key", &value)` pairs in output order.
     #[track_caller]
     pub fn debug(&self, msg: &str, fields: &[(&str, &dyn Value)]) {
         self.log(Level::Debug, msg, fields);
@@ -116,13 +121,13 @@ impl Logger {
         self.log(Level::Warn, msg, fields);
     }
 
-    /// Logs at error level: a person must look.
+    /// Logs at error level, for conditions that need an operator's attention.
     #[track_caller]
     pub fn error(&self, msg: &str, fields: &[(&str, &dyn Value)]) {
         self.log(Level::Error, msg, fields);
     }
 
-    /// Logs at fatal level, waits until the line is out and ends the process with status 1.
+    /// Logs at fatal level, flushes the log and exits the process with status 1.
     #[track_caller]
     pub fn fatal(&self, msg: &str, fields: &[(&str, &dyn Value)]) -> ! {
         self.log(Level::Fatal, msg, fields);
@@ -130,7 +135,7 @@ impl Logger {
         std::process::exit(1)
     }
 
-    /// Logs at `level`; the caller's file and line are the line's `caller`.
+    /// Logs at `level`. The file and line of the call become the `caller` key.
     #[track_caller]
     pub fn log(&self, level: Level, msg: &str, fields: &[(&str, &dyn Value)]) {
         if self.enabled(level) {
@@ -145,11 +150,11 @@ impl Logger {
         }
     }
 
-    /// Waits until every line logged before is written, for at most five seconds.
+    /// Blocks until all earlier messages have been written, or for at most five seconds.
     ///
-    /// For the end of the process; a running core must not call it.
+    /// Call this only before the process exits. It must not be called from a running event loop.
     pub fn flush(&self) {
-        // A stuck output must not keep the process from ending: neither step may wait for ever.
+        // Both steps have a deadline, so that a blocked output cannot prevent the process from exiting.
         let deadline = Instant::now() + FLUSH_WAIT;
         let (done, wait) = sync_channel(1);
         let mut message = Message::Flush(done);
@@ -164,7 +169,7 @@ impl Logger {
     }
 }
 
-/// The thread's side of the queue.
+/// The receiving end of the queue, owned by the writer thread.
 struct Writer {
     format: Format,
     lines: Receiver<Message>,
@@ -224,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_the_keys_of_etcd() {
+    fn json_line_has_etcds_keys() {
         let (log, file) = file_logger(Level::Info);
         log.named("raft").info("closing etcd server", &[("name", &"a"), ("count", &3u64), ("on", &true)]);
         log.flush();
@@ -234,7 +239,7 @@ mod tests {
         assert_eq!(line["msg"], "closing etcd server");
         assert_eq!((&line["name"], &line["count"], &line["on"]), (&"a".into(), &3.into(), &true.into()));
         let caller = line["caller"].as_str().unwrap();
-        assert!(caller.starts_with("bin/logging.rs:"), "{caller}");
+        assert!(caller.starts_with("logging/mod.rs:"), "{caller}");
     }
 
     #[test]
@@ -250,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_drops_and_reports() {
+    fn full_queue_drops_lines_and_logs_their_count() {
         let (queue, lines) = sync_channel(2);
         let dropped = Arc::new(AtomicU64::new(0));
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -268,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_many_threads_stay_whole() {
+    fn lines_from_concurrent_threads_are_not_interleaved() {
         let (log, file) = file_logger(Level::Info);
         std::thread::scope(|scope| {
             for _ in 0..4 {
@@ -281,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_folder_is_named() {
+    fn open_error_contains_the_path_of_the_log_file() {
         let outputs = vec![Output::File("/nonexistent/x.log".into())];
         let error = Logger::open(&Options { outputs, ..Options::default() }).unwrap_err();
         assert!(error.contains("/nonexistent/x.log"), "{error}");

@@ -1,24 +1,24 @@
-//! Where log lines go.
+//! Log destinations: standard error, standard output and files.
 //!
-//! Used by the writer thread alone. An output that fails costs its lines, never the process: there is nobody
-//! left to tell.
+//! Only the writer thread writes to them. If a write fails, the messages are lost and the process continues,
+//! because there is no other place to report the error.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-/// One target of `--log-outputs`.
+/// One destination from `--log-outputs`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Output {
-    /// Standard error. systemd's journal reads it too, so `systemd/journal` means this.
+    /// Standard error. `systemd/journal` also maps to this, because the journal captures standard error.
     Stderr,
     /// Standard output.
     Stdout,
-    /// A file, appended to.
+    /// A file, opened for appending and created if it does not exist.
     File(PathBuf),
 }
 
-/// An open output.
+/// An opened [`Output`].
 pub(super) enum Sink {
     Stderr,
     Stdout,
@@ -34,23 +34,31 @@ impl Sink {
                 let file = OpenOptions::new().append(true).create(true).open(path);
                 Sink::File(file.map_err(|error| {
                     let name = path.display().to_string();
-                    format!("open sink {name:?}: open {name}: {}", crate::config::flags::reason(&error))
+                    format!("open sink {name:?}: open {name}: {}", go_error_text(&error))
                 })?)
             }
         })
     }
 
-    /// Writes whole lines and flushes them.
+    /// Writes complete lines and flushes them. Errors are ignored.
     pub(super) fn write(&mut self, lines: &[u8]) {
         let _ = match self {
-            Sink::Stderr => write_now(&mut io::stderr(), lines),
-            Sink::Stdout => write_now(&mut io::stdout(), lines),
-            Sink::File(file) => write_now(file, lines),
+            Sink::Stderr => write_and_flush(&mut io::stderr(), lines),
+            Sink::Stdout => write_and_flush(&mut io::stdout(), lines),
+            Sink::File(file) => write_and_flush(file, lines),
         };
     }
 }
 
-fn write_now(to: &mut impl Write, lines: &[u8]) -> io::Result<()> {
+/// Formats an operating system error as Go does: in lower case and without the error number.
+fn go_error_text(error: &io::Error) -> String {
+    let text = error.to_string();
+    let text = text.split(" (os error").next().unwrap_or(&text);
+    let mut chars = text.chars();
+    chars.next().map_or(String::new(), |first| first.to_lowercase().chain(chars).collect())
+}
+
+fn write_and_flush(to: &mut impl Write, lines: &[u8]) -> io::Result<()> {
     to.write_all(lines)?;
     to.flush()
 }

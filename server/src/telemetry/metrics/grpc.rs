@@ -1,18 +1,21 @@
-//! Calls by method and status: the metrics of Go's gRPC middleware, which every etcd dashboard reads.
+//! The `grpc_server_*` metrics, which etcd exports through Go's gRPC middleware and most dashboards use.
 //!
-//! etcd lists all methods and all codes from the start, so that a rate over them is never undefined; so do
-//! we. The two services it registers later, Lock and Election, appear with their first call, and so does `RangeStream`, which
-//! etcd 3.6 has not.
+//! As in etcd, the series of every method and status code exist from the start, so that rates over them are
+//! always defined. The exceptions appear with their first call: the Lock and Election services, which etcd
+//! registers later, and `RangeStream`, which etcd 3.6 does not have.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
+use std::sync::Arc;
+use std::time::Duration;
 
-use net::grpc::stats::Counts;
+use net::api::route::ROUTES;
+use net::grpc::stats::{CODE_COUNT, Counts};
+use prometheus::local::LocalHistogram;
 
-use super::render::{Kind, Snapshot};
-use super::value::{Counter, Histogram};
+use super::registry::Metrics;
 
-/// Names of the status codes, by number.
-pub const GRPC_CODES: [&str; 17] = [
+/// The values of the `grpc_code` label, indexed by status code.
+const CODE_NAMES: [&str; CODE_COUNT] = [
     "OK",
     "Canceled",
     "Unknown",
@@ -32,13 +35,12 @@ pub const GRPC_CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-const UNKNOWN: usize = 2;
-
+// The values of the `grpc_type` label.
 const UNARY: &str = "unary";
 const BIDI: &str = "bidi_stream";
 const SERVER: &str = "server_stream";
 
-/// Services with their methods, and the type of those that are not unary.
+/// Every service with its methods.
 const SERVICES: &[(&str, &[&str])] = &[
     ("etcdserverpb.KV", &["Range", RANGE_STREAM, "Put", "DeleteRange", "Txn", "Compact"]),
     ("etcdserverpb.Watch", &["Watch"]),
@@ -78,15 +80,11 @@ const SERVICES: &[(&str, &[&str])] = &[
     (ELECTION, &["Campaign", "Proclaim", "Leader", "Observe", "Resign"]),
 ];
 
-/// Of etcd 3.7.
 const RANGE_STREAM: &str = "RangeStream";
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 
-/// Upper bounds of handling times: those that Prometheus' Go client has.
-const HANDLING: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
-
-/// Not unary.
+/// The service, name and type of each streaming method. All other methods are unary.
 const STREAMS: &[(&str, &str, &str)] = &[
     ("etcdserverpb.KV", RANGE_STREAM, SERVER),
     ("etcdserverpb.Watch", "Watch", BIDI),
@@ -96,104 +94,98 @@ const STREAMS: &[(&str, &str, &str)] = &[
     (ELECTION, "Observe", SERVER),
 ];
 
-/// A method's counters.
-#[derive(Debug, Default)]
-pub struct Method {
-    /// Calls begun.
-    pub started: Counter,
-    /// Messages received.
-    pub received: Counter,
-    /// Messages sent.
-    pub sent: Counter,
-    /// Seconds from a call's message to the end of its answer.
-    pub handling: Option<Histogram>,
-    handled: [Cell<u64>; GRPC_CODES.len()],
+/// One thread's view of the series of one method.
+struct MethodSeries {
+    /// The values of `grpc_method`, `grpc_service` and `grpc_type`.
+    labels: [&'static str; 3],
+    /// The counts that this thread has already added to the registry.
+    flushed: Cell<Counts>,
+    /// Created on first use, and only if histograms are enabled.
+    durations: OnceCell<LocalHistogram>,
 }
 
-impl Method {
-    /// Takes over what the gRPC layer has counted.
-    pub fn set(&self, counts: &Counts) {
-        self.started.set(counts.started);
-        self.received.set(counts.received);
-        self.sent.set(counts.sent);
-        for (cell, count) in self.handled.iter().zip(counts.handled) {
-            cell.set(count);
-        }
+impl MethodSeries {
+    fn new(service: &'static str, method: &'static str) -> MethodSeries {
+        let stream = STREAMS.iter().find(|(s, m, _)| (*s, *m) == (service, method));
+        let kind = stream.map_or(UNARY, |(_, _, kind)| kind);
+        MethodSeries { labels: [method, service, kind], flushed: Cell::default(), durations: OnceCell::new() }
     }
 
-    /// Counts a call that ended with status `code`; codes gRPC does not have count as Unknown.
-    pub fn handled(&self, code: u32) {
-        let code = usize::try_from(code).ok().filter(|code| *code < GRPC_CODES.len()).unwrap_or(UNKNOWN);
-        self.handled[code].set(self.handled[code].get() + 1);
+    fn durations(&self, shared: &Metrics) -> &LocalHistogram {
+        self.durations.get_or_init(|| shared.grpc_handling.with_label_values(&self.labels).local())
     }
 }
 
-/// All methods of one core.
-#[derive(Debug)]
-pub struct Grpc {
-    methods: Vec<(String, Method)>,
+/// One thread's gRPC metrics.
+pub(super) struct GrpcMetrics {
+    shared: Arc<Metrics>,
+    /// Whether call durations are recorded (`--metrics=extensive`).
+    has_histograms: bool,
+    /// Indexed like [`ROUTES`]. An entry is `None` if its route is not listed in [`SERVICES`].
+    by_route: Vec<Option<MethodSeries>>,
 }
 
-impl Default for Grpc {
-    fn default() -> Grpc {
-        let paths = names().map(|(service, method)| (format!("/{service}/{method}"), Method::default()));
-        Grpc { methods: paths.collect() }
-    }
-}
-
-fn names() -> impl Iterator<Item = (&'static str, &'static str)> {
-    SERVICES.iter().flat_map(|(service, methods)| methods.iter().map(|method| (*service, *method)))
-}
-
-impl Grpc {
-    /// The same with a histogram of handling times for each method.
-    pub fn extensive() -> Grpc {
-        let mut grpc = Grpc::default();
-        for (_, method) in &mut grpc.methods {
-            method.handling = Some(Histogram::of(HANDLING.into_iter()));
-        }
-        grpc
-    }
-
-    /// Number of the method at `path`, such as `/etcdserverpb.KV/Put`: for a route table, once.
-    pub fn index_of(&self, path: &str) -> Option<usize> {
-        self.methods.iter().position(|(known, _)| known == path)
-    }
-
-    /// The counters of method `index`.
-    pub fn at(&self, index: usize) -> &Method {
-        &self.methods[index].1
-    }
-
-    pub(super) fn snapshot(&self, to: &mut Snapshot) {
-        for ((service, name), (_, method)) in names().zip(&self.methods) {
-            let is_late = service == LOCK || service == ELECTION || name == RANGE_STREAM;
-            if is_late && method.started.count() == 0 {
-                continue;
+impl GrpcMetrics {
+    /// Creates the series that exist from the start.
+    pub fn new(shared: Arc<Metrics>, has_histograms: bool) -> GrpcMetrics {
+        let mut metrics =
+            GrpcMetrics { shared, has_histograms, by_route: ROUTES.iter().map(|_| None).collect() };
+        for &(service, methods) in SERVICES {
+            for &method in methods {
+                let series = MethodSeries::new(service, method);
+                if service != LOCK && service != ELECTION && method != RANGE_STREAM {
+                    metrics.add_counts(&series, &Counts::default());
+                }
+                let path = format!("/{service}/{method}");
+                if let Some(route) = ROUTES.iter().position(|route| route.path == path) {
+                    metrics.by_route[route] = Some(series);
+                }
             }
-            let stream = STREAMS.iter().find(|(s, m, _)| (*s, *m) == (service, name));
-            let kind = stream.map_or(UNARY, |(_, _, kind)| kind);
-            let labels = format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"");
-            sample(to, &labels, method);
+        }
+        metrics
+    }
+
+    /// Records the duration of a call, if histograms are enabled. `route` is an index into [`ROUTES`].
+    pub fn observe_duration(&self, route: usize, took: Duration) {
+        if self.has_histograms
+            && let Some(series) = &self.by_route[route]
+        {
+            series.durations(&self.shared).observe(took.as_secs_f64());
         }
     }
-}
 
-fn sample(to: &mut Snapshot, labels: &str, method: &Method) {
-    for (name, help, counter) in [
-        ("grpc_server_started_total", "Calls begun.", &method.started),
-        ("grpc_server_msg_received_total", "Messages received.", &method.received),
-        ("grpc_server_msg_sent_total", "Messages sent.", &method.sent),
-    ] {
-        counter.sample(to.family(name, Kind::Counter, help), labels);
+    /// Adds the recorded durations to the registry.
+    pub fn flush_durations(&self) {
+        self.by_route
+            .iter()
+            .flatten()
+            .filter_map(|series| series.durations.get())
+            .for_each(LocalHistogram::flush);
     }
-    if let Some(handling) = &method.handling {
-        let help = "Seconds from a call's message to the end of its answer.";
-        handling.sample(to.family("grpc_server_handling_seconds", Kind::Histogram, help), labels);
+
+    /// Makes `totals` this thread's contribution to the counters of `route`.
+    pub fn update_counts(&self, route: usize, totals: &Counts) {
+        if let Some(Some(series)) = self.by_route.get(route)
+            && series.flushed.get() != *totals
+        {
+            self.add_counts(series, totals);
+        }
     }
-    let handled = to.family("grpc_server_handled_total", Kind::Counter, "Calls ended, by status.");
-    for (code, count) in GRPC_CODES.iter().zip(&method.handled) {
-        handled.push("", format!("grpc_code=\"{code}\",{labels}"), count.get() as f64);
+
+    /// Adds the increase since the previous flush to the registry, creating all series of the method.
+    fn add_counts(&self, series: &MethodSeries, totals: &Counts) {
+        let (shared, labels, before) = (&self.shared, &series.labels, series.flushed.replace(*totals));
+        shared.grpc_started.with_label_values(labels).inc_by(totals.started - before.started);
+        shared.grpc_received.with_label_values(labels).inc_by(totals.received - before.received);
+        shared.grpc_sent.with_label_values(labels).inc_by(totals.sent - before.sent);
+        let [method, service, kind] = *labels;
+        for (code, name) in CODE_NAMES.into_iter().enumerate() {
+            let handled = shared.grpc_handled.with_label_values(&[name, method, service, kind]);
+            handled.inc_by(totals.handled[code] - before.handled[code]);
+        }
+        if self.has_histograms {
+            series.durations(shared);
+        }
     }
 }
 
@@ -201,27 +193,29 @@ fn sample(to: &mut Snapshot, labels: &str, method: &Method) {
 mod tests {
     use super::*;
 
-    fn text(grpc: &Grpc) -> String {
-        let mut snapshot = Snapshot::default();
-        grpc.snapshot(&mut snapshot);
-        snapshot.render()
+    fn route(path: &str) -> usize {
+        ROUTES.iter().position(|route| route.path == path).unwrap()
     }
 
     #[test]
-    fn all_rows_are_there_from_the_start() {
-        let text = text(&Grpc::default());
-        // Seen in etcd 3.6.16: 44 methods, 17 codes each.
+    fn series_of_all_methods_and_codes_exist_from_the_start() {
+        let text = GrpcMetrics::new(Arc::default(), false).shared.render();
+        // etcd 3.6.16 exports 44 methods with 17 codes each.
         assert_eq!(text.lines().filter(|l| l.starts_with("grpc_server_started_total{")).count(), 44);
         assert_eq!(text.lines().filter(|l| l.starts_with("grpc_server_handled_total{")).count(), 44 * 17);
         assert!(!text.contains("v3lockpb"));
     }
 
     #[test]
-    fn handling_times_are_there_if_wanted() {
-        assert!(!text(&Grpc::default()).contains("handling"));
-        let grpc = Grpc::extensive();
-        grpc.at(grpc.index_of("/etcdserverpb.KV/Put").unwrap()).handling.as_ref().unwrap().observe(0.07);
-        let text = text(&grpc);
+    fn duration_histograms_are_exported_only_if_enabled() {
+        let render = |has_histograms| {
+            let grpc = GrpcMetrics::new(Arc::default(), has_histograms);
+            grpc.observe_duration(route("/etcdserverpb.KV/Put"), Duration::from_millis(70));
+            grpc.flush_durations();
+            grpc.shared.render()
+        };
+        assert!(!render(false).contains("handling"));
+        let text = render(true);
         let buckets = text.lines().filter(|line| line.starts_with("grpc_server_handling_seconds_bucket{"));
         assert_eq!(buckets.count(), 44 * 12);
         let put = r#"grpc_server_handling_seconds_bucket{grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
@@ -232,25 +226,25 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_counted_by_method_and_code() {
-        let grpc = Grpc::default();
-        let put = grpc.at(grpc.index_of("/etcdserverpb.KV/Put").unwrap());
-        put.started.inc();
-        put.handled(0);
-        put.handled(99);
-        let lock = grpc.at(grpc.index_of("/v3lockpb.Lock/Lock").unwrap());
-        lock.started.inc();
-        let text = text(&grpc);
-        let put = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"} 1"#;
+    fn calls_are_counted_by_method_and_code_and_summed_over_threads() {
+        let shared = Arc::<Metrics>::default();
+        let [one, two] = [(); 2].map(|()| GrpcMetrics::new(Arc::clone(&shared), false));
+        let mut counts = Counts { started: 1, ..Counts::default() };
+        one.update_counts(route("/v3lockpb.Lock/Lock"), &counts);
+        one.update_counts(route("/etcdserverpb.KV/Put"), &counts);
+        two.update_counts(route("/etcdserverpb.KV/Put"), &counts);
+        (counts.started, counts.handled[0], counts.handled[2]) = (2, 1, 1);
+        one.update_counts(route("/etcdserverpb.KV/Put"), &counts);
+        let text = shared.render();
+        let put = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
         for line in [
-            format!("grpc_server_started_total{{{put}"),
-            format!("grpc_server_handled_total{{grpc_code=\"OK\",{put}"),
-            format!("grpc_server_handled_total{{grpc_code=\"Unknown\",{put}"),
-            "grpc_server_started_total{grpc_method=\"Lock\",grpc_service=\"v3lockpb.Lock\",grpc_type=\"unary\"} 1"
+            format!("grpc_server_started_total{{{put} 3"),
+            format!("grpc_server_handled_total{{grpc_code=\"OK\",{put} 1"),
+            format!("grpc_server_handled_total{{grpc_code=\"Unknown\",{put} 1"),
+            r#"grpc_server_started_total{grpc_method="Lock",grpc_service="v3lockpb.Lock",grpc_type="unary"} 1"#
                 .to_owned(),
         ] {
             assert!(text.lines().any(|l| l == line), "{line} is missing");
         }
-        assert_eq!(grpc.index_of("/etcdserverpb.KV/Nope"), None);
     }
 }

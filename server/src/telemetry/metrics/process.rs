@@ -1,111 +1,96 @@
-//! The process as Prometheus' clients describe it, read from /proc when somebody asks.
+//! Reads the resource usage of this process from `/proc`.
 //!
-//! What cannot be read is absent.
+//! The process collector of the `prometheus` crate is not used. It rounds CPU time down to whole seconds and
+//! lacks the network counters and the address space limit, all of which etcd exports.
 
 use std::fs;
 
-use super::render::{Kind, Snapshot};
-
-/// CPU, memory, descriptors and network of this process, now.
-pub fn process() -> Snapshot {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    // Linux tells how many there are from 6.2 on. To list them takes the state core's time.
-    let told = fs::metadata("/proc/self/fd").map_or(0, |fds| fds.len());
-    let listed = || fs::read_dir("/proc/self/fd").map(|fds| fds.count() as f64).ok();
-    let open_fds = if told > 0 { Some(told as f64) } else { listed() };
-    let units = Units {
-        ticks_per_second: rustix::param::clock_ticks_per_second() as f64,
-        page_bytes: rustix::param::page_size() as f64,
-    };
-    let mut values = from_stat(&read("/proc/self/stat"), &read("/proc/stat"), units);
-    values.extend(from_limits(&read("/proc/self/limits")));
-    values.extend(from_netstat(&read("/proc/self/net/netstat")));
-    for name in ["process_open_fds", "os_fd_used"] {
-        values.extend(open_fds.map(|count| (name, count)));
-    }
-    let mut snapshot = Snapshot::default();
-    for (name, value) in values {
-        let (kind, help) = described(name);
-        snapshot.family(name, kind, help).push("", String::new(), value);
-    }
-    snapshot
+/// The values of the `process_*` metrics. A field is `None` if it could not be read.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct ProcessStats {
+    pub cpu_seconds: Option<f64>,
+    /// The start of the process as Unix time.
+    pub start_time_seconds: Option<f64>,
+    pub resident_bytes: Option<f64>,
+    pub virtual_bytes: Option<f64>,
+    pub virtual_bytes_max: Option<f64>,
+    pub open_fds: Option<f64>,
+    pub open_fds_max: Option<f64>,
+    /// Bytes received by the whole network namespace.
+    pub received_bytes: Option<f64>,
+    /// Bytes sent by the whole network namespace.
+    pub sent_bytes: Option<f64>,
 }
 
-fn described(name: &str) -> (Kind, &'static str) {
-    match name {
-        "process_cpu_seconds_total" => (Kind::Counter, "Seconds of CPU used, user and system."),
-        "process_resident_memory_bytes" => (Kind::Gauge, "Bytes of memory in RAM."),
-        "process_virtual_memory_bytes" => (Kind::Gauge, "Bytes of address space."),
-        "process_virtual_memory_max_bytes" => (Kind::Gauge, "Bytes of address space, at most."),
-        "process_start_time_seconds" => (Kind::Gauge, "Unix time of the start."),
-        "process_max_fds" | "os_fd_limit" => (Kind::Gauge, "File descriptors, at most."),
-        "process_open_fds" | "os_fd_used" => (Kind::Gauge, "File descriptors in use."),
-        "process_network_receive_bytes_total" => (Kind::Counter, "Bytes received by the network namespace."),
-        _ => (Kind::Counter, "Bytes sent by the network namespace."),
-    }
-}
-
-type Values = Vec<(&'static str, f64)>;
-
-/// What the kernel counts in.
+/// The units of `/proc/self/stat`.
 #[derive(Clone, Copy)]
 struct Units {
     ticks_per_second: f64,
     page_bytes: f64,
 }
 
-/// /proc/self/stat, whose start time counts from the boot that /proc/stat tells.
-fn from_stat(stat: &str, system: &str, units: Units) -> Values {
-    // The name of the program, in parentheses, may hold anything.
-    let Some((_, rest)) = stat.rsplit_once(')') else { return Vec::new() };
-    let fields: Vec<f64> = rest.split_whitespace().map(|word| word.parse().unwrap_or(f64::NAN)).collect();
-    // Numbered from 1 in proc(5), where the state, the first field here, is the third.
-    let field = |number: usize| fields.get(number - 3).copied().filter(|value| !value.is_nan());
-    let boot = system.lines().find_map(|line| line.strip_prefix("btime ")?.trim().parse::<f64>().ok());
-    let seconds = |ticks: f64| ticks / units.ticks_per_second;
-    let mut values = Values::new();
-    let mut put = |name, value: Option<f64>| values.extend(value.map(|value| (name, value)));
-    put("process_cpu_seconds_total", field(14).zip(field(15)).map(|(user, system)| seconds(user + system)));
-    put("process_start_time_seconds", field(22).zip(boot).map(|(start, boot)| boot + seconds(start)));
-    put("process_virtual_memory_bytes", field(23));
-    put("process_resident_memory_bytes", field(24).map(|pages| pages * units.page_bytes));
-    values
-}
-
-/// /proc/self/limits; unlimited is the greatest number, as Go's client has it.
-fn from_limits(limits: &str) -> Values {
-    let soft = |title: &str| {
-        let line = limits.lines().find_map(|line| line.strip_prefix(title))?;
-        match line.split_whitespace().next()? {
-            "unlimited" => Some(u64::MAX as f64),
-            number => number.parse().ok(),
-        }
-    };
-    let mut values = Values::new();
-    for (name, title) in [
-        ("process_max_fds", "Max open files"),
-        ("os_fd_limit", "Max open files"),
-        ("process_virtual_memory_max_bytes", "Max address space"),
-    ] {
-        values.extend(soft(title).map(|value| (name, value)));
-    }
-    values
-}
-
-/// /proc/self/net/netstat: a line of names, then a line of numbers.
-fn from_netstat(netstat: &str) -> Values {
-    let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt: "));
-    let (Some(names), Some(numbers)) = (lines.next(), lines.next()) else { return Vec::new() };
-    let mut values = Values::new();
-    for (name, number) in names.split(' ').zip(numbers.split(' ')) {
-        let metric = match name {
-            "InOctets" => "process_network_receive_bytes_total",
-            "OutOctets" => "process_network_transmit_bytes_total",
-            _ => continue,
+impl ProcessStats {
+    pub fn read() -> ProcessStats {
+        let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+        let units = Units {
+            ticks_per_second: rustix::param::clock_ticks_per_second() as f64,
+            page_bytes: rustix::param::page_size() as f64,
         };
-        values.extend(number.parse().ok().map(|value| (metric, value)));
+        let open_fds = count_open_fds();
+        let (limits, netstat) = (read("/proc/self/limits"), read("/proc/self/net/netstat"));
+        ProcessStats {
+            open_fds,
+            open_fds_max: soft_limit(&limits, "Max open files"),
+            virtual_bytes_max: soft_limit(&limits, "Max address space"),
+            received_bytes: ip_counter(&netstat, "InOctets"),
+            sent_bytes: ip_counter(&netstat, "OutOctets"),
+            ..parse_stat(&read("/proc/self/stat"), &read("/proc/stat"), units)
+        }
     }
-    values
+}
+
+fn count_open_fds() -> Option<f64> {
+    // Since Linux 6.2, the size of the directory is the number of open descriptors. Listing it is much
+    // slower, and this runs on the replica thread.
+    match fs::metadata("/proc/self/fd").map_or(0, |fds| fds.len()) {
+        0 => fs::read_dir("/proc/self/fd").map(|fds| fds.count() as f64).ok(),
+        count => Some(count as f64),
+    }
+}
+
+/// Parses `/proc/self/stat`. Its start time is relative to the boot time, which `system_stat` (`/proc/stat`)
+/// provides.
+fn parse_stat(stat: &str, system_stat: &str, units: Units) -> ProcessStats {
+    // The program name is in parentheses and may itself contain spaces and parentheses.
+    let Some((_, rest)) = stat.rsplit_once(')') else { return ProcessStats::default() };
+    let fields: Vec<&str> = rest.split_whitespace().collect();
+    // proc(5) numbers the fields from 1. The first field after the name is number 3.
+    let field = |number: usize| fields.get(number - 3)?.parse::<f64>().ok();
+    let boot = system_stat.lines().find_map(|line| line.strip_prefix("btime ")?.trim().parse::<f64>().ok());
+    let seconds = |ticks: f64| ticks / units.ticks_per_second;
+    ProcessStats {
+        cpu_seconds: field(14).zip(field(15)).map(|(user, system)| seconds(user + system)),
+        start_time_seconds: field(22).zip(boot).map(|(start, boot)| boot + seconds(start)),
+        virtual_bytes: field(23),
+        resident_bytes: field(24).map(|pages| pages * units.page_bytes),
+        ..ProcessStats::default()
+    }
+}
+
+/// Returns a soft limit from `/proc/self/limits`. As in the Go client, "unlimited" is reported as `u64::MAX`.
+fn soft_limit(limits: &str, title: &str) -> Option<f64> {
+    let line = limits.lines().find_map(|line| line.strip_prefix(title))?;
+    match line.split_whitespace().next()? {
+        "unlimited" => Some(u64::MAX as f64),
+        number => number.parse().ok(),
+    }
+}
+
+/// Returns an `IpExt` counter from `/proc/self/net/netstat`, where a line of names precedes a line of values.
+fn ip_counter(netstat: &str, name: &str) -> Option<f64> {
+    let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt: "));
+    let column = lines.next()?.split(' ').position(|title| title == name)?;
+    lines.next()?.split(' ').nth(column)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -115,55 +100,35 @@ mod tests {
     const UNITS: Units = Units { ticks_per_second: 100.0, page_bytes: 4096.0 };
 
     #[test]
-    fn stat() {
+    fn stat_gives_cpu_time_start_time_and_memory() {
         let stat =
             "42 (a b) c) S 1 42 42 0 -1 4194560 1 0 0 0 250 50 0 0 20 0 9 0 1000 8192 3 18446744073709551615";
-        assert_eq!(
-            from_stat(stat, "cpu 1 2\nbtime 1700000000\n", UNITS),
-            [
-                ("process_cpu_seconds_total", 3.0),
-                ("process_start_time_seconds", 1700000010.0),
-                ("process_virtual_memory_bytes", 8192.0),
-                ("process_resident_memory_bytes", 12288.0),
-            ]
-        );
-        assert_eq!(from_stat("", "", UNITS), []);
-        assert_eq!(from_stat("1 (x) S", "", UNITS), []);
+        let expected = ProcessStats {
+            cpu_seconds: Some(3.0),
+            start_time_seconds: Some(1700000010.0),
+            virtual_bytes: Some(8192.0),
+            resident_bytes: Some(12288.0),
+            ..ProcessStats::default()
+        };
+        assert_eq!(parse_stat(stat, "cpu 1 2\nbtime 1700000000\n", UNITS), expected);
+        assert_eq!(parse_stat("", "", UNITS), ProcessStats::default());
+        assert_eq!(parse_stat("1 (x) S", "", UNITS), ProcessStats::default());
     }
 
     #[test]
-    fn limits() {
+    fn soft_limits_are_parsed_and_unlimited_is_the_maximum() {
         let limits = "Limit                     Soft Limit           Hard Limit           Units     \n\
                       Max open files            20000                20000                files     \n\
                       Max address space         unlimited            unlimited            bytes     \n";
-        assert_eq!(
-            from_limits(limits),
-            [
-                ("process_max_fds", 20000.0),
-                ("os_fd_limit", 20000.0),
-                ("process_virtual_memory_max_bytes", u64::MAX as f64),
-            ]
-        );
-        assert_eq!(from_limits(""), []);
+        assert_eq!(soft_limit(limits, "Max open files"), Some(20000.0));
+        assert_eq!(soft_limit(limits, "Max address space"), Some(u64::MAX as f64));
+        assert_eq!(soft_limit("", "Max open files"), None);
     }
 
     #[test]
-    fn netstat() {
+    fn netstat_counters_are_found_by_name() {
         let netstat = "TcpExt: A B\nTcpExt: 1 2\nIpExt: InNoRoutes InOctets OutOctets\nIpExt: 0 11 22\n";
-        assert_eq!(
-            from_netstat(netstat),
-            [("process_network_receive_bytes_total", 11.0), ("process_network_transmit_bytes_total", 22.0),]
-        );
-        assert_eq!(from_netstat("IpExt: A"), []);
-    }
-
-    #[test]
-    fn this_process_has_memory_and_descriptors() {
-        let text = process().render();
-        for name in
-            ["process_resident_memory_bytes ", "process_open_fds ", "process_max_fds ", "os_fd_limit "]
-        {
-            assert!(text.lines().any(|line| line.starts_with(name)), "{name} is missing");
-        }
+        assert_eq!(["InOctets", "OutOctets"].map(|name| ip_counter(netstat, name)), [Some(11.0), Some(22.0)]);
+        assert_eq!(ip_counter("IpExt: A", "A"), None);
     }
 }

@@ -29,7 +29,7 @@ const IDLE_CONNECTIONS: usize = 71;
 /// What the server may hold more than before, whatever one client at a time does. One connection's ledger is 64 MiB.
 const GROWTH_BYTES_MAX: u64 = 128 << 20;
 /// What the log says of a client that met a limit.
-const COMPLAINT: &str = "turned a client away";
+const COMPLAINT: &str = "rejected a client";
 /// The least time between two lines about the same limit.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -1,0 +1,120 @@
+//! Accepts connections and routes each one according to its protocol.
+
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use net::http::endpoints::{Port, Traffic};
+use net::http::sniff::{LINE_LEN_MAX, Protocol, sniff};
+use net::service::Wanted;
+
+use super::handler::{ConnectionHandler, SniffedConn};
+use super::http2;
+use crate::runtime::{Listener, Stream};
+use crate::telemetry::rate_limit::{TOO_MANY_CONNECTIONS, UNKNOWN_PROTOCOL};
+use crate::tls::Door;
+
+/// Delay after a failed `accept`. Without it, a persistent error would keep the thread busy.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Accepts connections on `listener` until the process exits, and spawns a task for each. `acceptor` performs
+/// the TLS handshake if the port uses TLS.
+pub(crate) async fn accept<H: ConnectionHandler>(
+    handler: Rc<H>,
+    listener: Listener,
+    acceptor: Door,
+    port: Rc<Port>,
+) {
+    let connections = handler.connections();
+    let context = &connections.context;
+    loop {
+        handler.wait_to_accept().await;
+        match listener.accept().await {
+            Ok(stream) if context.is_draining.get() => drop(stream),
+            Ok(stream) => {
+                let remote = stream.peer_addr();
+                let Some(permit) = connections.limit.try_acquire(matches!(*port, Port::Client(..))) else {
+                    context.rejections.record(TOO_MANY_CONNECTIONS, remote);
+                    continue;
+                };
+                let (handler, acceptor, port) = (Rc::clone(&handler), acceptor.clone(), Rc::clone(&port));
+                context.runtime.spawn_local(async move {
+                    // An error means that the client disconnected or violated the protocol. Anything worth
+                    // reporting has been reported where it was detected.
+                    if let Ok(stream) = acceptor.accept(stream).await {
+                        let _ = serve_stream(handler, stream, remote, port).await;
+                    }
+                    drop(permit);
+                });
+            }
+            Err(error) => {
+                context.log.warn("failed to accept a client connection", &[("error", &error.to_string())]);
+                context.runtime.sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Detects the protocol of `stream` and serves the connection until it closes. A protocol that `port` does
+/// not serve is logged, and the connection is closed.
+///
+/// # Errors
+///
+/// Returns socket errors and protocol violations by the client.
+pub(crate) async fn serve_stream<H: ConnectionHandler>(
+    handler: Rc<H>,
+    mut stream: Stream,
+    remote: Option<SocketAddr>,
+    port: Rc<Port>,
+) -> io::Result<()> {
+    stream.set_nodelay();
+    let deadline = handler.connections().http1_timeouts.register(Instant::now(), remote);
+    let mut head = Vec::new();
+    let protocol = match deadline.timeout(read_head(&mut stream, &mut head)).await.transpose()? {
+        // The deadline passed, or the client disconnected before the protocol was clear.
+        None | Some(Protocol::Open) => return Ok(()),
+        Some(protocol) => protocol,
+    };
+    let reject = || {
+        handler.connections().context.rejections.record(UNKNOWN_PROTOCOL, remote);
+        Ok(())
+    };
+    match (protocol, http2_kind(&port, matches!(stream, Stream::Tls(_)))) {
+        (Protocol::Http2, Some(kind)) => {
+            // The dispatcher enforces the timeouts of HTTP/2 connections.
+            drop(deadline);
+            http2::serve(handler, stream, remote, port, kind, head).await
+        }
+        (Protocol::Member, _) if *port != Port::Peer => reject(),
+        (Protocol::Http1, _) if matches!(*port, Port::Client(_, Traffic::Calls)) => reject(),
+        (Protocol::Http1 | Protocol::Member, _) => {
+            handler.serve_sniffed(SniffedConn { stream, remote, port, head, protocol, deadline }).await
+        }
+        (Protocol::Unknown | Protocol::Http2 | Protocol::Open, _) => reject(),
+    }
+}
+
+/// Returns what an HTTP/2 connection on `port` may carry, or `None` if HTTP/2 is not allowed. Plain HTTP
+/// requests over HTTP/2 are served only with TLS.
+fn http2_kind(port: &Port, is_tls: bool) -> Option<Wanted> {
+    match port {
+        Port::Client(_, Traffic::Both) if is_tls => Some(Wanted::Both),
+        Port::Client(_, Traffic::Both | Traffic::Calls) => Some(Wanted::Calls),
+        Port::Client(_, Traffic::Pages) | Port::Metrics | Port::Peer => is_tls.then_some(Wanted::Pages),
+    }
+}
+
+/// Reads into `head` until the protocol can be identified. If the connection closes first, the result is
+/// still the undecided value of [`Protocol`].
+async fn read_head(stream: &mut Stream, head: &mut Vec<u8>) -> io::Result<Protocol> {
+    loop {
+        let mut chunk = [0; LINE_LEN_MAX];
+        let len = stream.receive(&mut chunk).await?;
+        head.extend_from_slice(&chunk[..len]);
+        let protocol = sniff(head);
+        if protocol != Protocol::Open || len == 0 {
+            return Ok(protocol);
+        }
+    }
+}

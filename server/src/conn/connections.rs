@@ -1,0 +1,136 @@
+//! All incoming connections of one thread, as the event loop sees them.
+
+use std::cell::RefCell;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use engine::replica::Fatal;
+use engine::replica::view::Host;
+use net::http::timeouts;
+use net::service::Wanted;
+
+use super::flush::Flusher;
+use super::http1::Http1Timeouts;
+use super::limits::ConnectionLimit;
+use super::slow_start::SlowStartList;
+use super::socket::Http2Socket;
+use super::table::ConnTable;
+use crate::context::{BulkShare, LoopState, ThreadContext};
+use crate::runtime::Stream;
+
+/// The incoming connections of one thread, with their limits, timers and pending output.
+pub(crate) struct Connections<S> {
+    pub context: Rc<ThreadContext<S>>,
+    pub limit: Rc<ConnectionLimit>,
+    pub(super) http1_timeouts: Http1Timeouts,
+    pub(super) slow_start: RefCell<SlowStartList>,
+    pub(super) flusher: Rc<Flusher<S>>,
+    table: RefCell<ConnTable>,
+}
+
+impl<S: Host> Connections<S> {
+    /// Creates an empty set that admits at most `clients_max` client connections.
+    pub fn new(context: Rc<ThreadContext<S>>, clients_max: u64) -> Connections<S> {
+        Connections {
+            flusher: Rc::new(Flusher::new(Rc::clone(&context))),
+            context,
+            limit: Rc::new(ConnectionLimit::new(clients_max)),
+            http1_timeouts: Http1Timeouts::default(),
+            slow_start: RefCell::default(),
+            table: RefCell::default(),
+        }
+    }
+
+    /// Registers a new HTTP/2 connection with the dispatcher.
+    pub(super) fn open(&self, stream: Stream, remote: Option<SocketAddr>, kind: Wanted) -> Rc<Http2Socket> {
+        let dispatcher = &mut self.context.state.borrow_mut().dispatcher;
+        let id = dispatcher.accept(Instant::now(), kind);
+        if let Some(certificate) = stream.peer_certificate() {
+            dispatcher.introduce(id, certificate);
+        }
+        let socket = Rc::new(Http2Socket::new(id, stream, remote));
+        self.table.borrow_mut().insert(Rc::clone(&socket));
+        socket
+    }
+
+    /// Removes an HTTP/2 connection whose reading task has finished.
+    pub(super) fn close(&self, socket: &Http2Socket) {
+        if socket.is_blocked.get() {
+            // Otherwise the blocked writer would keep the socket open for as long as the client does not
+            // read, although it no longer counts against the connection limit.
+            socket.shutdown();
+        }
+        self.context.state.borrow_mut().dispatcher.close(socket.id);
+        self.table.borrow_mut().remove(socket.id);
+    }
+
+    /// Sends the output of all connections. The event loop calls this once per iteration, with the time at
+    /// which the iteration began. Unfinished streamed responses continue in
+    /// [`Connections::drain_send_queue`].
+    ///
+    /// # Errors
+    ///
+    /// Returns a storage error that occurred while a streamed response was being produced.
+    pub fn flush(&self, now: Instant, state: &mut LoopState<S>, share: BulkShare) -> Result<(), Fatal> {
+        self.flusher.flush(now, state, &mut self.table.borrow_mut(), share)
+    }
+
+    /// Continues streamed responses for the time that the last [`Connections::flush`] left for them.
+    ///
+    /// # Errors
+    ///
+    /// Returns a storage error that occurred while a streamed response was being produced.
+    pub fn drain_send_queue(&self, state: &mut LoopState<S>) -> Result<(), Fatal> {
+        self.flusher.drain_send_queue(state)
+    }
+
+    /// Returns whether streamed responses are waiting for [`Connections::drain_send_queue`].
+    pub fn has_queued_output(&self) -> bool {
+        self.flusher.has_queued()
+    }
+
+    /// Returns whether any connection needs another iteration to send its output.
+    pub fn has_output(&self, state: &LoopState<S>) -> bool {
+        state.dispatcher.has_dirty() || self.flusher.has_queued()
+    }
+
+    /// Returns the number of calls of [`Connections::flush`] so far.
+    pub fn flush_count(&self) -> u64 {
+        self.flusher.iteration()
+    }
+
+    /// Returns the time until the earliest timer of an HTTP/2 connection is due.
+    pub fn next_timeout(&self) -> Option<Duration> {
+        let due = self.table.borrow().next_timer()?;
+        Some(due.saturating_duration_since(Instant::now()))
+    }
+
+    /// Runs the connection timers that are due, and closes the connections that have timed out.
+    pub fn handle_timeouts(&self, now: Instant) {
+        let rejections = &self.context.rejections;
+        let (mut state, mut table) = (self.context.state.borrow_mut(), self.table.borrow_mut());
+        while let Some(socket) = table.pop_expired(now) {
+            if let Err(error) = state.dispatcher.handle_timeout(now, socket.id) {
+                rejections.record(error.text, socket.remote);
+                socket.close_after_flush();
+            }
+            if let Some(limit) = state.dispatcher.take_limit(socket.id) {
+                rejections.record(limit, socket.remote);
+            }
+            self.context.wake();
+        }
+        drop((state, table));
+        self.http1_timeouts.expire(now, |reason, remote| {
+            if reason != timeouts::IDLE {
+                rejections.record(reason, remote);
+            }
+        });
+    }
+
+    /// Returns whether all calls on all HTTP/2 connections have finished. Used during shutdown.
+    pub fn is_drained(&self) -> bool {
+        let dispatcher = &mut self.context.state.borrow_mut().dispatcher;
+        self.table.borrow().ids().all(|conn| dispatcher.is_drained(conn))
+    }
+}

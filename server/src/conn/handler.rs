@@ -1,0 +1,48 @@
+//! The interface through which connections reach the parts of the server that differ between threads.
+
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use engine::replica::view::Host;
+use net::grpc::Page;
+use net::http::endpoints::Port;
+use net::http::sniff::Protocol;
+use net::service::ConnId;
+
+use super::connections::Connections;
+use super::http1::Http1Deadline;
+use crate::runtime::Stream;
+
+/// Serves the traffic that is not gRPC. The replica thread serves it itself, and a frontend thread forwards
+/// most of it to the replica thread.
+pub(crate) trait ConnectionHandler: 'static {
+    /// The thread's access to the data.
+    type Store: Host;
+
+    /// Returns the connections of this thread.
+    fn connections(&self) -> &Connections<Self::Store>;
+
+    /// Waits until this thread should accept another connection.
+    async fn wait_to_accept(&self) {}
+
+    /// Serves an HTTP/1 or peer connection until it closes.
+    async fn serve_sniffed(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()>;
+
+    /// Responds to a plain HTTP request that arrived on the HTTP/2 connection `conn`.
+    async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: Page);
+}
+
+/// An HTTP/1 or peer connection whose protocol has just been detected.
+pub(crate) struct SniffedConn {
+    pub stream: Stream,
+    /// The client's address, or `None` for a Unix socket.
+    pub remote: Option<SocketAddr>,
+    /// The kind of port that accepted the connection.
+    pub port: Rc<Port>,
+    /// The bytes that were read to detect the protocol. They have not been processed yet.
+    pub head: Vec<u8>,
+    pub protocol: Protocol,
+    /// The connection's deadline, which has been running since it was accepted.
+    pub deadline: Rc<Http1Deadline>,
+}

@@ -1,0 +1,232 @@
+//! Serves HTTP/1 connections, and enforces timeouts on connections that are not (or not yet) HTTP/2.
+//!
+//! The dispatcher has timers for HTTP/2 connections. Every other connection, including one whose protocol is
+//! still unknown, has an [`Http1Deadline`]. The thread's timer task scans these periodically and notifies
+//! the ones that have expired. The connection's own task then closes it.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::rc::{Rc, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_io::{AsyncRead, AsyncWrite};
+use futures_lite::future;
+use net::http::endpoints::Port;
+use net::http::io as http_io;
+use net::http::serve::{self, Step};
+use net::http::timeouts::Pace;
+
+use crate::runtime::{LocalNotify, Stream};
+
+/// Time between two scans of all deadlines.
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Serves HTTP/1 requests with `endpoints` until the connection closes or `deadline` expires. `head` holds
+/// the bytes that have already been read from `stream`.
+///
+/// # Errors
+///
+/// Returns socket errors and HTTP protocol errors. A timeout is not an error.
+pub(crate) async fn serve(
+    stream: Stream,
+    head: Vec<u8>,
+    deadline: Rc<Http1Deadline>,
+    port: &Port,
+    endpoints: &impl serve::Node,
+) -> io::Result<()> {
+    deadline.update(Pace::on_recognised);
+    let stream = TimedStream { stream, deadline: Rc::clone(&deadline) };
+    let io = http_io::Rewind::new(Bytes::from(head), http_io::Stream(stream));
+    let on_progress = |progress| {
+        let now = Instant::now();
+        deadline.update(|timer| match progress {
+            Step::Request => timer.on_request(now),
+            Step::Body => timer.on_body(now),
+            Step::Call => timer.on_call(now),
+            Step::Lines => timer.on_lines(now),
+        });
+    };
+    let served = serve::serve(io, port, endpoints, on_progress);
+    deadline.timeout(served).await.transpose().map_err(io::Error::other)?;
+    Ok(())
+}
+
+/// The deadlines of all connections of one thread that are not HTTP/2.
+#[derive(Debug, Default)]
+pub(super) struct Http1Timeouts {
+    deadlines: RefCell<Vec<Weak<Http1Deadline>>>,
+    next_scan: Cell<Option<Instant>>,
+}
+
+impl Http1Timeouts {
+    /// Starts the deadline of a newly accepted connection. Dropping the result cancels it.
+    pub fn register(&self, now: Instant, remote: Option<SocketAddr>) -> Rc<Http1Deadline> {
+        let deadline = Rc::new(Http1Deadline {
+            remote,
+            timer: Cell::new(Pace::new(now)),
+            parked_reader: RefCell::default(),
+            expired: LocalNotify::default(),
+        });
+        self.deadlines.borrow_mut().push(Rc::downgrade(&deadline));
+        deadline
+    }
+
+    /// Notifies the connections whose deadline has passed, and calls `on_expired` with the reason and address
+    /// of each. Does nothing if the previous scan was less than [`SCAN_INTERVAL`] ago.
+    pub fn expire(&self, now: Instant, mut on_expired: impl FnMut(&'static str, Option<SocketAddr>)) {
+        if self.next_scan.get().is_some_and(|due| now < due) {
+            return;
+        }
+        self.next_scan.set(Some(now + SCAN_INTERVAL));
+        self.deadlines.borrow_mut().retain(|deadline| {
+            let Some(deadline) = deadline.upgrade() else { return false };
+            let Some(reason) = deadline.timer.get().overdue(now) else { return true };
+            on_expired(reason, deadline.remote);
+            deadline.expired.notify();
+            false
+        });
+    }
+}
+
+/// The deadline of one connection that is not HTTP/2. It moves as the connection makes progress.
+///
+/// It also handles *half-closed* connections. A client may shut down its sending side after a request and
+/// still expect the response, so the end of the stream is hidden from the HTTP server while an ordinary
+/// response is pending. That does not apply to a gateway call, which could acquire a lock for a client that
+/// has gone.
+#[derive(Debug)]
+pub(crate) struct Http1Deadline {
+    remote: Option<SocketAddr>,
+    timer: Cell<Pace>,
+    /// The reader from which the end of the stream is being hidden. It is woken after the next write.
+    parked_reader: RefCell<Option<Waker>>,
+    expired: LocalNotify,
+}
+
+impl Http1Deadline {
+    /// Reports progress to the timer. A half-closed connection expires if its new state does not allow that.
+    pub fn update(&self, change: impl FnOnce(&mut Pace)) {
+        let mut timer = self.timer.get();
+        change(&mut timer);
+        self.timer.set(timer);
+        if !timer.may_hang_up() && self.parked_reader.take().is_some() {
+            self.expired.notify();
+        }
+    }
+
+    /// Handles the end of the client's stream. Returns `true`, and parks the reader, if a response is
+    /// pending.
+    fn park_reader_at_eof(&self, context: &mut Context<'_>) -> bool {
+        let is_response_pending = self.timer.get().may_hang_up();
+        *self.parked_reader.borrow_mut() = is_response_pending.then(|| context.waker().clone());
+        is_response_pending
+    }
+
+    /// Runs `work` until it completes. If the deadline expires first, `work` is dropped and the result is
+    /// `None`.
+    pub async fn timeout<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        // Pinning here keeps the combinators below from storing further copies of a large future.
+        let work = pin!(work);
+        let expired = async {
+            self.expired.wait().await;
+            None
+        };
+        future::or(async { Some(work.await) }, expired).await
+    }
+}
+
+/// A stream that reports its reads and writes to an [`Http1Deadline`].
+#[derive(Debug)]
+pub(crate) struct TimedStream<S> {
+    pub stream: S,
+    pub deadline: Rc<Http1Deadline>,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        // Forget an earlier end of stream. The read below finds it again.
+        self.deadline.parked_reader.take();
+        self.deadline.update(|timer| timer.on_reading(Instant::now()));
+        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        if matches!(read, Poll::Ready(Ok(0))) && self.deadline.park_reader_at_eof(context) {
+            return Poll::Pending;
+        }
+        if read.is_ready() {
+            self.deadline.update(|timer| timer.on_received(Instant::now()));
+        }
+        read
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let sent = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.deadline.update(|timer| timer.on_sent(Instant::now(), sent.is_pending()));
+        if sent.is_ready()
+            && let Some(reader) = self.deadline.parked_reader.take()
+        {
+            reader.wake();
+        }
+        sent
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_close(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use net::http::timeouts::SNIFF_TIME_MAX;
+
+    use super::*;
+
+    #[test]
+    fn silent_connection_expires_once_at_its_deadline() {
+        let start = Instant::now();
+        let timeouts = Http1Timeouts::default();
+        let deadline = timeouts.register(start, None);
+        let mut reasons = Vec::new();
+        let mut context = Context::from_waker(Waker::noop());
+        let mut work = pin!(deadline.timeout(std::future::pending::<()>()));
+        for (after, expected) in [(Duration::ZERO, 0), (SNIFF_TIME_MAX, 1), (SNIFF_TIME_MAX * 2, 1)] {
+            timeouts.expire(start + after, |reason, _| reasons.push(reason));
+            assert_eq!(reasons.len(), expected, "{after:?}: {reasons:?}");
+            if after != SNIFF_TIME_MAX * 2 {
+                assert_eq!(work.as_mut().poll(&mut context).is_ready(), expected == 1);
+            }
+        }
+        assert_eq!(reasons, ["handshake timeout"]);
+    }
+
+    /// Regression test: a lock was acquired for a client that had disconnected, if the connection had begun
+    /// with an ordinary HTTP request.
+    #[test]
+    fn half_closed_connection_gets_its_response_but_cannot_wait_for_a_call() {
+        let (now, mut context) = (Instant::now(), Context::from_waker(Waker::noop()));
+        let deadline = Http1Timeouts::default().register(now, None);
+        let mut stream = TimedStream { stream: &b""[..], deadline: Rc::clone(&deadline) };
+        let mut work = pin!(deadline.timeout(std::future::pending::<()>()));
+        deadline.update(|timer| timer.on_request(now));
+        assert!(Pin::new(&mut stream).poll_read(&mut context, &mut [0]).is_pending());
+        assert!(work.as_mut().poll(&mut context).is_pending());
+        deadline.update(|timer| timer.on_call(now));
+        assert!(work.as_mut().poll(&mut context).is_ready());
+    }
+}

@@ -1,0 +1,196 @@
+//! Reads from an HTTP/2 connection and passes the bytes to the dispatcher.
+//!
+//! Each connection has one task that only reads. Output is sent by the event loop (see `flush`).
+//!
+//! An *internal connection* is a Unix socket pair with both ends in this process. The JSON gateway, the Lock
+//! and Election services and the frontend threads use such connections to make gRPC calls to a dispatcher.
+
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
+use std::rc::Rc;
+use std::time::Instant;
+
+use engine::replica::view::Host;
+use net::dial::Dialled;
+use net::http::endpoints::{Port, Traffic};
+use net::service::Wanted;
+
+use super::handler::ConnectionHandler;
+use super::slow_start;
+use super::socket::Http2Socket;
+use crate::context::LoopState;
+use crate::runtime::Stream;
+use crate::telemetry::rate_limit::TOO_MANY_CONNECTIONS;
+
+/// Number of consecutive reads that did not have to wait, after which the task yields.
+///
+/// A client can send a frame for each frame that it receives, and so keep its socket readable throughout a
+/// response of many megabytes. Without this limit, the executor would not poll for I/O during that time, and
+/// completed WAL writes would go unnoticed.
+const READS_BEFORE_YIELD: usize = 4;
+
+/// A read counts as one more read for each multiple of this size, because it can contain thousands of frames.
+const BYTES_PER_COUNTED_READ: usize = 32 << 10;
+
+/// Serves an HTTP/2 connection until it closes. `head` holds the bytes that have already been read from it.
+pub(super) async fn serve<H: ConnectionHandler>(
+    handler: Rc<H>,
+    stream: Stream,
+    remote: Option<SocketAddr>,
+    port: Rc<Port>,
+    kind: Wanted,
+    head: Vec<u8>,
+) -> io::Result<()> {
+    let socket = handler.connections().open(stream, remote, kind);
+    let mut reader = Reader { handler, socket, port, unconsumed: head };
+    let outcome = reader.run().await;
+    reader.handler.connections().close(&reader.socket);
+    outcome
+}
+
+/// Serves the server end of an internal connection until it closes.
+///
+/// # Errors
+///
+/// Returns socket errors and HTTP/2 protocol errors.
+pub(crate) async fn serve_internal<H: ConnectionHandler>(
+    handler: Rc<H>,
+    server_end: UnixStream,
+    kind: Wanted,
+) -> io::Result<()> {
+    let stream = handler.connections().context.runtime.dial(Dialled::from_unix(server_end)?)?;
+    let port = Rc::new(Port::Client(Default::default(), Traffic::Calls));
+    serve(handler, stream, None, port, kind, Vec::new()).await
+}
+
+/// Opens an internal connection to this thread's dispatcher and returns the client end. It counts as two
+/// client connections, one for each file descriptor.
+///
+/// # Errors
+///
+/// Fails if the connection limit has been reached or the socket pair cannot be created.
+pub(crate) fn connect_internal<H: ConnectionHandler>(handler: &Rc<H>, kind: Wanted) -> io::Result<Stream> {
+    let connections = handler.connections();
+    let permits =
+        connections.limit.try_acquire_pair().ok_or_else(|| io::Error::other(TOO_MANY_CONNECTIONS))?;
+    let (server_end, client_end) = UnixStream::pair()?;
+    let served = serve_internal(Rc::clone(handler), server_end, kind);
+    let runtime = connections.context.runtime;
+    runtime.spawn_local(async move {
+        // The caller sees any error on its own end of the connection.
+        let _ = served.await;
+        drop(permits);
+    });
+    runtime.dial(Dialled::from_unix(client_end)?)
+}
+
+/// The state of a connection's reading task.
+struct Reader<H> {
+    handler: Rc<H>,
+    socket: Rc<Http2Socket>,
+    port: Rc<Port>,
+    /// Input that the dispatcher has not consumed yet.
+    unconsumed: Vec<u8>,
+}
+
+impl<H: ConnectionHandler> Reader<H> {
+    /// Reads and dispatches input until the connection closes.
+    async fn run(&mut self) -> io::Result<()> {
+        let context = Rc::clone(&self.handler.connections().context);
+        let mut wants_input = self.dispatch(0)?;
+        let mut reads_without_wait = 0;
+        let slow_start = &self.handler.connections().slow_start;
+        let mut throttled_until =
+            self.socket.remote.and_then(|remote| slow_start.borrow().until(remote.ip()));
+        loop {
+            if !wants_input {
+                // Backpressure: too much output is pending, so input waits until it has been sent.
+                if !self.socket.wait_until_drained().await {
+                    return Ok(());
+                }
+                wants_input = self.dispatch(0)?;
+                continue;
+            }
+            if reads_without_wait >= READS_BEFORE_YIELD {
+                context.runtime.yield_to_io().await;
+                reads_without_wait = 0;
+            }
+            throttled_until = throttled_until.filter(|until| Instant::now() < *until);
+            let len_max = if throttled_until.is_some() { slow_start::READ_BYTES_MAX } else { usize::MAX };
+            let (len, waited) = self.read(len_max).await?;
+            if len == 0 {
+                return Ok(());
+            }
+            reads_without_wait =
+                if waited { 0 } else { reads_without_wait + 1 } + len / BYTES_PER_COUNTED_READ;
+            wants_input = self.dispatch(len)?;
+            if self.socket.has_more_output() {
+                // Handling window updates from a hundred clients with streamed responses occupies the CPU for
+                // as long as a slice of the responses themselves.
+                context.yield_to_disk();
+            }
+            if len == len_max {
+                context.runtime.sleep(slow_start::READ_DELAY).await;
+            }
+        }
+    }
+
+    /// Copies the unconsumed input to the start of the thread's read buffer and reads at most `len_max` bytes
+    /// after it. Returns the number of bytes read, and whether the read had to wait.
+    ///
+    /// The caller must call [`Reader::dispatch`] before it yields, because other tasks use the same buffer.
+    async fn read(&self, len_max: usize) -> io::Result<(usize, bool)> {
+        let (read_buffer, start) = (&self.handler.connections().context.read_buffer, self.unconsumed.len());
+        let mut waited = false;
+        let read = poll_fn(|context| {
+            let mut buffer = read_buffer.borrow_mut();
+            buffer[..start].copy_from_slice(&self.unconsumed);
+            let end = buffer.len().min(start.saturating_add(len_max));
+            let read = self.socket.poll_read(context, &mut buffer[start..end]);
+            waited |= read.is_pending();
+            read
+        });
+        let len = read.await?;
+        Ok((len, waited))
+    }
+
+    /// Passes the unconsumed input and the `len` bytes that were just read to the dispatcher. Returns whether
+    /// the task should read more.
+    fn dispatch(&mut self, len: usize) -> io::Result<bool> {
+        let now = Instant::now();
+        let (connections, socket) = (self.handler.connections(), &*self.socket);
+        let context = &connections.context;
+        let mut state = context.state.borrow_mut();
+        let LoopState { store, dispatcher } = &mut *state;
+        let buffer = context.read_buffer.borrow();
+        let mut input = if len > 0 { &buffer[..self.unconsumed.len() + len] } else { &self.unconsumed[..] };
+        let handled = dispatcher.handle_input(now, socket.id, &mut input, &mut store.visit());
+        // Usually all input was consumed, and this does not allocate.
+        self.unconsumed = input.to_vec();
+        let wants_input = dispatcher.wants_input(socket.id);
+        if let Some(limit) = dispatcher.take_limit(socket.id) {
+            context.rejections.record(limit, socket.remote);
+        }
+        while let Some(request) = dispatcher.poll_page(socket.id) {
+            let served =
+                Rc::clone(&self.handler).serve_http_request(socket.id, Rc::clone(&self.port), request);
+            context.runtime.spawn_local(served);
+        }
+        context.wake();
+        match handled {
+            Err(fatal) => context.exit_fatal(&fatal),
+            Ok(Err(error)) => {
+                context.rejections.record(error.text, socket.remote);
+                if let Some(remote) = socket.remote {
+                    connections.slow_start.borrow_mut().on_protocol_error(now, remote.ip());
+                }
+                // Send the reason to the client, but only if the socket accepts it without waiting.
+                let _ = connections.flusher.try_send(socket, &mut state, 0);
+                Err(io::Error::other(error.to_string()))
+            }
+            Ok(Ok(())) => Ok(wants_input || self.unconsumed.is_empty()),
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The state that all tasks of one event-loop thread share.
+//!
+//! The replica thread and every frontend thread each have one [`ThreadContext`]. A task that receives input
+//! (socket data, a disk completion or a timer) passes it to the state machines in [`LoopState`] immediately
+//! and calls [`ThreadContext::wake`]. The thread's event loop then runs one iteration, which collects and
+//! carries out the resulting work.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::thread;
+
+use engine::mvcc::scan::Budget;
+use engine::replica::Fatal;
+use net::service::Front;
+use tokio::sync::Notify;
+
+use crate::runtime::{LocalNotify, Runtime};
+use crate::telemetry::logging::Logger;
+use crate::telemetry::metrics::ThreadMetrics;
+use crate::telemetry::rate_limit::RejectionLog;
+use crate::telemetry::slow_requests::{SlowRequestLog, SlowThresholds};
+
+/// Size of the shared read buffer, and therefore the most that one socket read returns.
+const READ_BUFFER_BYTES: usize = 256 << 10;
+
+/// The state machines of one thread.
+pub(crate) struct LoopState<S> {
+    /// The thread's access to the data: the `Replica` on the replica thread, or a `ReadView` on a frontend
+    /// thread.
+    pub store: S,
+    /// The service layer, which turns the bytes of client connections into calls and responses.
+    pub dispatcher: Front,
+}
+
+/// The state machines, logs, metrics and wake-up signals of one thread. `S` is the type of
+/// [`LoopState::store`].
+pub(crate) struct ThreadContext<S> {
+    pub runtime: Runtime,
+    /// The state machines. A borrow must never be held across an `await`.
+    pub state: RefCell<LoopState<S>>,
+    pub log: Logger,
+    pub rejections: RejectionLog,
+    pub slow_requests: SlowRequestLog,
+    pub metrics: ThreadMetrics,
+    /// One read buffer for all connections of the thread. A task must process what it has read before it
+    /// yields.
+    pub read_buffer: Rc<RefCell<Vec<u8>>>,
+    /// Set when a graceful shutdown begins. From then on, new connections are closed immediately.
+    pub is_draining: Cell<bool>,
+    /// Number of WAL writes and syncs in flight. It is always 0 on a frontend thread.
+    pub wal_writes_in_flight: Cell<usize>,
+    work: LocalNotify,
+    ticks: Notify,
+}
+
+impl<S> ThreadContext<S> {
+    /// Creates the context of the current thread.
+    pub fn new(
+        runtime: Runtime,
+        state: LoopState<S>,
+        log: Logger,
+        metrics: ThreadMetrics,
+        slow_thresholds: SlowThresholds,
+    ) -> Rc<ThreadContext<S>> {
+        Rc::new(ThreadContext {
+            runtime,
+            state: RefCell::new(state),
+            rejections: RejectionLog::new(log.clone()),
+            log,
+            slow_requests: SlowRequestLog::new(slow_thresholds),
+            metrics,
+            read_buffer: Rc::new(RefCell::new(vec![0; READ_BUFFER_BYTES])),
+            is_draining: Cell::new(false),
+            wal_writes_in_flight: Cell::new(0),
+            work: LocalNotify::default(),
+            ticks: Notify::new(),
+        })
+    }
+
+    /// Requests another iteration of the event loop.
+    pub fn wake(&self) {
+        self.work.notify();
+    }
+
+    /// Waits for [`ThreadContext::wake`]. Only the event loop may call this.
+    pub async fn woken(&self) {
+        self.work.wait().await;
+    }
+
+    /// Waits for the next tick of the replica thread's timer task, which comes at least every 100 ms.
+    ///
+    /// Tasks that poll a condition use this instead of their own timer, because every timer is another
+    /// wake-up for an idle server.
+    pub async fn next_tick(&self) {
+        self.ticks.notified().await;
+    }
+
+    /// Wakes all tasks that are waiting in [`ThreadContext::next_tick`].
+    pub fn signal_tick(&self) {
+        self.ticks.notify_waiters();
+    }
+
+    /// Offers the CPU to other threads if a WAL write is in flight.
+    ///
+    /// The kernel completes a durable write on worker threads that are bound to one CPU, which may be this
+    /// thread's. While this thread is busy, they would wait for the next scheduler tick, up to 4 ms, and so
+    /// would the client that is waiting for the write.
+    pub fn yield_to_disk(&self) {
+        if self.wal_writes_in_flight.get() > 0 {
+            thread::yield_now();
+        }
+    }
+
+    /// Logs an unrecoverable storage error and exits the process, so that nothing more is acknowledged.
+    pub fn exit_fatal(&self, fatal: &Fatal) -> ! {
+        self.log.fatal(
+            "exiting after an unrecoverable error in the data directory; no request was acknowledged \
+             after the error. Check the disk, then restart the member",
+            &[("error", &fatal.to_string())],
+        )
+    }
+}
+
+/// How much *bulk work* one event-loop iteration may do. Bulk work is scans of many keys, streamed responses,
+/// and the history reads that they need. `threads::write_priority` reduces it while writes are waiting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BulkShare {
+    /// The amount that is most efficient.
+    Full,
+    /// A smaller amount, because writes are arriving one by one and the next would have to wait for it.
+    Reduced,
+    /// No scans, and only a minimum of streamed output.
+    Paused,
+}
+
+impl BulkShare {
+    /// Returns the number of keys that scans may visit, or `None` if they are paused. A full share takes
+    /// about a third of a millisecond.
+    pub fn scan_budget(self) -> Option<Budget> {
+        match self {
+            BulkShare::Full => Some(Budget::SLICE),
+            BulkShare::Reduced => Some(Budget(Budget::SLICE.0 / 4)),
+            BulkShare::Paused => None,
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Blocking access to the files of the data directory, for startup and for the blocking thread pool.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use engine::disk::file::FileDisk;
+use engine::disk::record::{Recorded, Recorder};
+use engine::disk::{Disk, DiskError};
+
+/// A source of blocking [`Disk`] handles for one data directory. It can be cloned and sent to other threads.
+#[derive(Clone)]
+pub(crate) struct BlockingIo {
+    data_dir: PathBuf,
+    disk: FileDisk,
+    recorder: Option<Recorder>,
+    read_delay: Duration,
+}
+
+impl BlockingIo {
+    /// Opens `data_dir`, whose WAL is in `wal_dir`.
+    ///
+    /// The other two parameters exist for tests: `recorder` records every operation, and `read_delay` is
+    /// added to every read for a cache miss.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directories cannot be opened.
+    pub fn new(
+        data_dir: PathBuf,
+        wal_dir: PathBuf,
+        recorder: Option<Recorder>,
+        read_delay: Duration,
+    ) -> Result<BlockingIo, DiskError> {
+        let disk = FileDisk::with_log(&data_dir, wal_dir)?;
+        Ok(BlockingIo { data_dir, disk, recorder, read_delay })
+    }
+
+    /// Returns a handle for use on the current thread.
+    pub fn disk(&self) -> Box<dyn Disk> {
+        let disk = self.disk.clone();
+        match &self.recorder {
+            Some(recorder) => Box::new(Recorded::new(disk, recorder.clone())),
+            None => Box::new(disk),
+        }
+    }
+
+    pub(super) fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+
+    /// Returns the artificial delay of reads, which is zero outside tests.
+    pub(super) fn read_delay(&self) -> Duration {
+        self.read_delay
+    }
+}

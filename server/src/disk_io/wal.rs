@@ -1,0 +1,53 @@
+//! Writes and syncs WAL blocks with the I/O backend that was chosen at startup.
+
+use std::rc::Rc;
+
+use engine::disk::dma::DmaLog;
+use engine::disk::thread::LogThread;
+use engine::disk::{FileName, Op, Outcome};
+use tokio::sync::oneshot;
+
+/// The mechanism that writes WAL blocks.
+pub(crate) enum WalIo {
+    /// Writes are submitted to the replica thread's io_uring.
+    Uring(Rc<DmaLog>),
+    /// Writes are made by a dedicated thread. The epoll backend uses this.
+    Thread(LogThread),
+}
+
+enum PendingOp {
+    Uring(Rc<DmaLog>, Op),
+    Thread(oneshot::Receiver<Outcome>),
+}
+
+impl WalIo {
+    /// Starts a write or sync of a WAL segment. The dedicated thread receives the operation before this
+    /// function returns. With io_uring, it is submitted when the future is first polled.
+    pub(super) fn run(&self, op: Op) -> impl Future<Output = Outcome> + use<> {
+        let pending = match self {
+            WalIo::Uring(files) => PendingOp::Uring(Rc::clone(files), op),
+            WalIo::Thread(thread) => {
+                let (sender, receiver) = oneshot::channel();
+                // The receiver is dropped only when the process is exiting.
+                thread.submit(op, Box::new(move |outcome| drop(sender.send(outcome))));
+                PendingOp::Thread(receiver)
+            }
+        };
+        async move {
+            match pending {
+                PendingOp::Uring(files, op) => files.run(op).await,
+                PendingOp::Thread(receiver) => {
+                    receiver.await.expect("the WAL thread dropped an operation without reporting its outcome")
+                }
+            }
+        }
+    }
+
+    /// Drops any cached handle of `file`, which is about to be renamed or removed.
+    pub(super) fn forget(&self, file: FileName) {
+        match self {
+            WalIo::Uring(files) => files.forget(file),
+            WalIo::Thread(thread) => thread.forget(file),
+        }
+    }
+}

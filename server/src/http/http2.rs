@@ -1,0 +1,101 @@
+//! Serves plain HTTP requests, as opposed to gRPC calls, that arrive on an HTTP/2 connection.
+//!
+//! The dispatcher parses such a request and hands it over. A task then produces the response that the same
+//! request would get over HTTP/1, and passes it back to the dispatcher for sending.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::time::Duration;
+
+use net::grpc::{CallId, Page};
+use net::http::endpoints::{Port, Response};
+use net::http::gateway::{Answer, Lines};
+use net::http::serve;
+use net::service::ConnId;
+
+use super::gateway::GatewayHost;
+use crate::conn::ConnectionHandler;
+use crate::context::ThreadContext;
+
+/// How often a request that has nothing to send checks whether its client is still connected.
+const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A streamed response pauses while more than this much output is waiting for the client.
+const UNSENT_BYTES_MAX: usize = 64 << 10;
+
+/// How often a paused response checks whether it may continue.
+const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Responds to `request`, which arrived on `conn`. Requests for the JSON gateway are served through `host`,
+/// and all others by `fallback`.
+pub(crate) async fn serve_http2_request<H: ConnectionHandler>(
+    host: &GatewayHost<H>,
+    conn: ConnId,
+    port: &Port,
+    mut request: Page,
+    fallback: impl AsyncFnOnce(&Page) -> Response,
+) {
+    let context = &*host.handler.connections().context;
+    let body = std::mem::take(&mut request.body);
+    let mut call = pin!(serve::call_by_page(&request, body, port, host.gateway.request_bytes_max, host));
+    let gateway_response = loop {
+        if let Some(response) = context.runtime.in_time(DISCONNECT_POLL_INTERVAL, call.as_mut()).await {
+            break response;
+        }
+        let dispatcher = &mut context.state.borrow_mut().dispatcher;
+        if dispatcher.push_page(conn, request.call, &[]).is_none() {
+            // The client is gone. Returning cancels the call, so that it cannot acquire a lock for that
+            // client.
+            return dispatcher.end_page(conn, request.call);
+        }
+    };
+    let response = match gateway_response {
+        Some(Answer::Lines(head, lines)) => {
+            return stream_response(context, conn, request.call, head, lines).await;
+        }
+        Some(Answer::Whole(response)) => response,
+        None => fallback(&request).await,
+    };
+    context.state.borrow_mut().dispatcher.answer_page(conn, &request, &response, &http_date());
+    context.wake();
+}
+
+/// Sends a streamed JSON response, one line per message, until the stream ends or the client disconnects.
+async fn stream_response<H: ConnectionHandler>(
+    context: &ThreadContext<H::Store>,
+    conn: ConnId,
+    call: CallId,
+    head: Response,
+    mut lines: Box<Lines<GatewayHost<H>>>,
+) {
+    // Returns the number of unsent bytes, or `None` if the client is gone.
+    let append = |bytes: &[u8]| context.state.borrow_mut().dispatcher.push_page(conn, call, bytes);
+    let date = http_date();
+    context.state.borrow_mut().dispatcher.begin_page(conn, call, &head, &[("date", date.as_bytes())]);
+    loop {
+        context.wake();
+        let next = poll_fn(|task| lines.poll_line(task));
+        let line = match context.runtime.in_time(DISCONNECT_POLL_INTERVAL, next).await {
+            Some(None) => break,
+            Some(Some(line)) => line,
+            None => String::new(),
+        };
+        let mut unsent = append(line.as_bytes());
+        while unsent.is_some_and(|bytes| bytes > UNSENT_BYTES_MAX) {
+            context.wake();
+            context.runtime.sleep(BACKPRESSURE_POLL_INTERVAL).await;
+            unsent = append(&[]);
+        }
+        if unsent.is_none() {
+            break;
+        }
+    }
+    context.state.borrow_mut().dispatcher.end_page(conn, call);
+    context.wake();
+}
+
+/// Returns the current time in the format of the `Date` header.
+fn http_date() -> String {
+    jiff::fmt::strtime::format("%a, %d %b %Y %H:%M:%S GMT", jiff::Timestamp::now())
+        .expect("a timestamp has all fields of the HTTP date format")
+}

@@ -1,0 +1,76 @@
+//! The errors that prevent a member from starting or restarting.
+
+use std::error::Error;
+use std::io;
+use std::path::PathBuf;
+
+use engine::disk::DiskError;
+use engine::replica::open;
+
+use crate::config::flags::Failure;
+use crate::telemetry::logging::Logger;
+
+/// An error from another module whose message already names the object and the cause.
+type Cause = Box<dyn Error>;
+
+/// The reason why the process exits with a failure status.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RunError {
+    #[error("cannot install signal handlers: {0}")]
+    SignalHandlers(io::Error),
+    #[error("{0}")]
+    OpenFileLimit(Cause),
+    #[error("{0}")]
+    DataDir(Cause),
+    #[error("{0}")]
+    Tls(Cause),
+    #[error("--auth-token=jwt: {0}")]
+    Jwt(Cause),
+    /// Bootstrap provides its own log messages, which are etcd's.
+    #[error("{}", .0.error())]
+    Bootstrap(Failure),
+    #[error("{0}")]
+    ResolveListenUrl(io::Error),
+    #[error("cannot listen on {0}: the URL does not resolve to an address")]
+    NoListenAddress(String),
+    /// The text is that of Go's `net.Listen`.
+    #[error("listen {network} {address}: bind: {reason}")]
+    Bind { network: &'static str, address: String, reason: String },
+    #[error("cannot use a listening socket: {0}")]
+    Listener(io::Error),
+    #[error("--kontiki-driver=io_uring: {0}")]
+    UringUnavailable(String),
+    #[error("--kontiki-record-disk={}: {cause}", path.display())]
+    RecordDisk { path: PathBuf, cause: Cause },
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    #[error("{0}")]
+    OpenReplica(open::Error),
+    #[error("--force-new-cluster: {0}")]
+    ForceNewCluster(Cause),
+    #[error("cannot start the WAL writer thread: {0}")]
+    WalThread(io::Error),
+    #[error("cannot start the watchdog thread: {0}")]
+    Watchdog(io::Error),
+    #[error("cannot start the executor of the replica thread: {0}")]
+    Executor(io::Error),
+    /// The text is etcd's.
+    #[error("{member_id:x} found data inconsistency with peers")]
+    Inconsistent { member_id: u64 },
+    #[error("cannot restart the process to install the received Raft snapshot: {0}. Start the member again")]
+    Reexec(io::Error),
+}
+
+impl RunError {
+    pub fn data_dir(error: impl Into<Cause>) -> RunError {
+        RunError::DataDir(error.into())
+    }
+
+    /// Logs the error in the form in which etcd logs a failed start.
+    pub fn log(self, log: &Logger) {
+        match self {
+            RunError::Bootstrap(failure) => failure.log(log),
+            error => Failure::start(Vec::new(), error.to_string()).log(log),
+        }
+    }
+}

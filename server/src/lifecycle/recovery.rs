@@ -1,0 +1,161 @@
+//! Opens the replica at startup, also when the disk is full.
+//!
+//! Opening can need disk space, for example to install a Raft snapshot. If there is none, startup first
+//! deletes the *reserve file*, which the data directory keeps for this purpose. If that is not enough, it
+//! waits until an operator frees space, instead of exiting.
+
+use std::fs::File;
+use std::io;
+use std::time::{Duration, Instant};
+
+use engine::disk::DiskError;
+use engine::pager::mapping;
+use engine::replica;
+use engine::replica::force_new_cluster::make_alone;
+use engine::replica::open::{self, Opened};
+use engine::snapshot::transfer::install;
+
+use super::error::RunError;
+use super::reexec::was_reexeced;
+use super::signals::Signals;
+use crate::datadir::DataDir;
+use crate::disk_io::BlockingIo;
+use crate::runtime::random;
+use crate::telemetry::logging::Logger;
+use crate::telemetry::rate_limit::LogRateLimiter;
+
+/// Delay between two attempts to open the replica on a full disk.
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The reason why one attempt to open the replica failed.
+enum AttemptError {
+    /// The attempt can be repeated once there is free space.
+    DiskFull(open::Error),
+    Fatal(RunError),
+}
+
+/// The inputs for opening the replica.
+pub(super) struct Recovery<'a> {
+    pub settings: replica::Config,
+    pub dir: &'a DataDir,
+    pub blocking_io: &'a BlockingIo,
+    /// Whether the index file may be memory-mapped.
+    pub use_mmap: bool,
+    pub log: &'a Logger,
+}
+
+impl Recovery<'_> {
+    /// Opens the replica, retrying for as long as the disk is full. With `force_new_cluster`, all other
+    /// members are removed first. A signal that arrives between two attempts terminates the process.
+    pub fn run(&self, mut force_new_cluster: bool, signals: &Signals) -> Result<Opened, RunError> {
+        if force_new_cluster && was_reexeced() {
+            // Members have been added since the flag took effect, and one of them has just sent a snapshot.
+            self.log.warn(
+                "ignoring --force-new-cluster, which was already applied when this process started",
+                &[],
+            );
+            force_new_cluster = false;
+        }
+        let (mut warnings, mut has_waited) = (LogRateLimiter::default(), false);
+        loop {
+            let error = match self.attempt(&mut force_new_cluster, has_waited) {
+                Ok(opened) => return Ok(opened),
+                Err(AttemptError::Fatal(error)) => return Err(error),
+                Err(AttemptError::DiskFull(error)) => error,
+            };
+            if release_reserve(self.dir, self.log)? {
+                continue;
+            }
+            if warnings.check(Instant::now(), ()).is_some() {
+                self.log.warn("waiting for free disk space to start", &[("reason", &error.to_string())]);
+            }
+            has_waited = true;
+            std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
+            if let Some(signal) = signals.pending() {
+                self.log.flush();
+                signal.terminate_process();
+            }
+        }
+    }
+
+    /// Makes one attempt. `force_new_cluster` is cleared as soon as that step has succeeded.
+    fn attempt(&self, force_new_cluster: &mut bool, has_waited: bool) -> Result<Opened, AttemptError> {
+        if *force_new_cluster {
+            self.remove_other_members()?;
+            *force_new_cluster = false;
+        }
+        if has_waited && !self.dir.has_room_to_install() {
+            // Do not read the whole pending snapshot again when it clearly still does not fit.
+            return Err(AttemptError::DiskFull(open::Error::Transfer(install::Error::NoRoom)));
+        }
+        self.open_replica()
+    }
+
+    /// Implements `--force-new-cluster`.
+    fn remove_other_members(&self) -> Result<(), AttemptError> {
+        let mut disk = self.blocking_io.disk();
+        let nonce = u64::from_le_bytes(random());
+        let removed = match make_alone(self.settings.clone(), &mut *disk, nonce, Instant::now()) {
+            Ok(removed) => removed,
+            Err(replica::force_new_cluster::Error::Open(error)) if error.is_full() => {
+                return Err(AttemptError::DiskFull(error));
+            }
+            Err(error) => return Err(AttemptError::Fatal(RunError::ForceNewCluster(error.into()))),
+        };
+        for id in removed {
+            self.log
+                .warn("--force-new-cluster removed a member", &[("removed-member-id", &format!("{id:x}"))]);
+        }
+        Ok(())
+    }
+
+    fn open_replica(&self) -> Result<Opened, AttemptError> {
+        let mut disk = self.blocking_io.disk();
+        let open_index = || File::open(self.dir.index_file());
+        let mapping = self.use_mmap.then_some(&open_index as &dyn Fn() -> io::Result<File>);
+        let nonce = u64::from_le_bytes(random());
+        open::open(self.settings.clone(), &mut *disk, mapping, nonce, Instant::now()).map_err(|error| {
+            if error.is_full() {
+                AttemptError::DiskFull(error)
+            } else {
+                AttemptError::Fatal(RunError::OpenReplica(error))
+            }
+        })
+    }
+}
+
+/// Returns whether the file system makes ordinary writes visible in memory mappings, which the index needs in
+/// order to be mapped.
+///
+/// Call this before any other probe of the disk. On a full disk it deletes the reserve file, and the later
+/// probes can then use that space.
+pub(super) fn supports_mmap(dir: &DataDir, log: &Logger) -> Result<bool, RunError> {
+    let probe = || {
+        tempfile::tempfile_in(dir.path())
+            .and_then(|file| mapping::is_coherent(&file))
+            .map_err(|error| DiskError::new(format!("a temporary file in {}", dir.path().display()), &error))
+    };
+    let outcome = match probe() {
+        Err(error) if error.is_full() && release_reserve(dir, log)? => probe(),
+        outcome => outcome,
+    };
+    match outcome {
+        // The index also works without a mapping.
+        Err(error) if error.is_full() => Ok(false),
+        outcome => Ok(outcome?),
+    }
+}
+
+/// Deletes the reserve file, so that the server can start on a full disk and clients can delete data. Returns
+/// `false` if the file is already gone.
+fn release_reserve(dir: &DataDir, log: &Logger) -> Result<bool, RunError> {
+    let was_present = dir.give_reserve().map_err(RunError::data_dir)?;
+    if was_present {
+        log.warn(
+            "disk is full; deleted the reserve file so that the server can start. Free disk space or \
+             compact the keyspace",
+            &[],
+        );
+    }
+    Ok(was_present)
+}

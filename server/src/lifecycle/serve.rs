@@ -1,0 +1,258 @@
+//! The phases of startup that run on the executor, and the wait for a reason to exit.
+//!
+//! [`serve`] is the main task of the replica thread. It lists the phases in order.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use net::http::endpoints::{Port, Traffic};
+use net::jwt::Jwt;
+use tuning::probe::limits::{Descriptors, open_files};
+
+use super::error::RunError;
+use super::listeners::{BoundListener, ListenAddress, SocketFile};
+use super::settings::{dispatcher_config, gateway_request_bytes_max, http_access, transport_config};
+use super::shutdown::{self, ExitReason};
+use super::signals::{Signal, Signals};
+use super::startup::Prepared;
+use super::systemd;
+use crate::config::{Config, MetricsDetail};
+use crate::conn::{self, AcceptBalancer};
+use crate::runtime::Runtime;
+use crate::tasks::maintenance;
+use crate::telemetry::logging::Logger;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::slow_requests::SlowThresholds;
+use crate::threads::{FrontendDeps, ReplicaDeps, ReplicaThread, ThreadSettings, spawn_frontend_when_ready};
+use crate::tls::{self, Door, Ends, Files, Kind};
+
+/// Delay between two checks of whether a client listener may start accepting.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Starts the member, serves until there is a reason to exit, and shuts down.
+pub(super) async fn serve(
+    config: &Config,
+    log: &Logger,
+    signals: &Signals,
+    prepared: Prepared,
+) -> Result<ExitReason, RunError> {
+    // `dir` keeps the data directory locked until this function returns.
+    let Prepared { credentials, listeners, existing_members, dir, backend, storage, watchdog } = prepared;
+    let (runtime, identity) = (backend.runtime, dir.identity());
+    let thread_count = backend.profile.executors.value;
+    let descriptors = Descriptors::of(open_files());
+    let gates =
+        config.feature_gates.iter().map(|(gate, is_enabled)| (gate.name, gate.stage.name(), *is_enabled));
+    let template = ThreadTemplate {
+        config,
+        log,
+        runtime,
+        jwt: credentials.jwt,
+        metrics: Arc::new(Metrics::new(identity.member_id, gates)),
+        clients_max: descriptors.clients / thread_count as u64,
+    };
+
+    // Start the event loop.
+    let (client_acceptor, _) = tls::open(runtime, log, Kind::Client, credentials.client_tls.clone());
+    let (peer_acceptor, peer_connector) = tls::open(runtime, log, Kind::Peer, credentials.peer_tls);
+    let deps = ReplicaDeps {
+        settings: template.settings(),
+        replica: storage.opened.replica,
+        wal_io: storage.wal_io,
+        blocking_io: storage.blocking_io,
+        inline_read_files_max: descriptors.peeks,
+        transport: transport_config(config, identity, existing_members),
+        peer_tls: peer_connector,
+        bcrypt_cost: config.bcrypt_cost,
+    };
+    let replica = ReplicaThread::start(deps, watchdog);
+    let (context, calls) = (Rc::clone(replica.context()), Rc::clone(&replica.internal_calls));
+    runtime.spawn_local(maintenance::run(context, calls, config.auto_compaction));
+    log.info(
+        "starting etcd server",
+        &[
+            ("local-member-id", &format!("{:x}", identity.member_id)),
+            ("cluster-id", &format!("{:x}", identity.cluster_id)),
+            ("replayed-entries", &storage.opened.replayed),
+        ],
+    );
+
+    // Join the cluster. The corruption check needs the peers, and must pass before clients are served.
+    let mut ports = Ports { replica: Rc::clone(&replica), socket_files: Vec::new() };
+    for peer in ports.accept(listeners.peer, &peer_acceptor, |_| Port::Peer)? {
+        log.info("serving peer traffic", &[("address", &peer.address)]);
+    }
+    if config.initial_corrupt_check
+        && !storage.opened.fresh
+        && let Some(signal) = check_for_corruption(&replica, identity.member_id, signals).await?
+    {
+        return Ok(ExitReason::Signal(signal));
+    }
+
+    // Serve clients and metrics.
+    let traffic = if listeners.client_http.is_empty() { Traffic::Both } else { Traffic::Calls };
+    let client_port = |is_tls| Port::Client(http_access(config, is_tls), traffic);
+    let http_port = |is_tls| Port::Client(http_access(config, is_tls), Traffic::Pages);
+    let http_addresses = ports.accept(listeners.client_http, &client_acceptor, http_port)?;
+    let client_addresses = match thread_count {
+        ..=1 => ports.accept(listeners.client, &client_acceptor, client_port)?,
+        _ => {
+            let tls = &credentials.client_tls;
+            ports.accept_on_frontends(listeners.client, tls, client_port, thread_count - 1, &template)?
+        }
+    };
+    for metrics in ports.accept(listeners.metrics, &client_acceptor, |_| Port::Metrics)? {
+        log.info("serving metrics", &[("address", &metrics.address)]);
+    }
+    let addresses = [(traffic, client_addresses), (Traffic::Pages, http_addresses)];
+    runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses));
+
+    let reason = shutdown::wait_for_exit_reason(&replica, signals).await;
+    shutdown::shut_down(&replica, reason, config).await;
+    Ok(reason)
+}
+
+/// The values from which the settings of each event-loop thread are built.
+struct ThreadTemplate<'a> {
+    config: &'a Config,
+    log: &'a Logger,
+    runtime: Runtime,
+    jwt: Option<Arc<Jwt>>,
+    metrics: Arc<Metrics>,
+    /// Maximum number of client connections per thread.
+    clients_max: u64,
+}
+
+impl ThreadTemplate<'_> {
+    fn settings(&self) -> ThreadSettings {
+        let config = self.config;
+        ThreadSettings {
+            runtime: self.runtime,
+            dispatcher: dispatcher_config(config, self.jwt.clone()),
+            log: self.log.clone(),
+            metrics: Arc::clone(&self.metrics),
+            has_extensive_metrics: matches!(config.metrics, MetricsDetail::Extensive),
+            slow_thresholds: SlowThresholds {
+                apply: config.warning_apply_duration,
+                unary: config.warning_unary_request_duration,
+            },
+            clients_max: self.clients_max,
+            gateway_request_bytes_max: gateway_request_bytes_max(config),
+        }
+    }
+}
+
+/// Hands bound listeners to the threads that accept on them.
+struct Ports {
+    replica: Rc<ReplicaThread>,
+    /// The files of Unix sockets, which are deleted when this value is dropped.
+    socket_files: Vec<SocketFile>,
+}
+
+impl Ports {
+    /// Accepts connections on `listeners` on the replica thread, and returns their addresses. Client
+    /// listeners start accepting only when the member is ready. `port` says what a listener serves, given
+    /// whether it uses TLS.
+    fn accept(
+        &mut self,
+        listeners: Vec<BoundListener>,
+        tls_acceptor: &Door,
+        port: impl Fn(bool) -> Port,
+    ) -> Result<Vec<ListenAddress>, RunError> {
+        let runtime = self.replica.context().runtime;
+        let mut addresses = Vec::new();
+        for BoundListener { address, listener, socket_file } in listeners {
+            self.socket_files.extend(socket_file);
+            let listener = runtime.listen(listener).map_err(RunError::Listener)?;
+            let acceptor = if address.is_tls { tls_acceptor.clone() } else { Door::plain() };
+            let (replica, port) = (Rc::clone(&self.replica), Rc::new(port(address.is_tls)));
+            runtime.spawn_local(async move {
+                while matches!(*port, Port::Client(..)) && !replica.readiness.may_serve_clients() {
+                    runtime.sleep(READY_POLL_INTERVAL).await;
+                }
+                conn::accept(Rc::clone(&replica.handler), listener, acceptor, port).await;
+            });
+            addresses.push(address);
+        }
+        Ok(addresses)
+    }
+
+    /// Arranges for `count` frontend threads to start when the member is ready, and returns the addresses of
+    /// `listeners`. Every thread accepts on its own duplicate of each listening socket.
+    fn accept_on_frontends(
+        &mut self,
+        listeners: Vec<BoundListener>,
+        tls: &Option<(Files, Ends)>,
+        port: impl Fn(bool) -> Port,
+        count: usize,
+        template: &ThreadTemplate<'_>,
+    ) -> Result<Vec<ListenAddress>, RunError> {
+        let mut addresses = Vec::new();
+        let mut per_thread: Vec<Vec<_>> = (0..count).map(|_| Vec::new()).collect();
+        for BoundListener { address, listener, socket_file } in listeners {
+            self.socket_files.extend(socket_file);
+            for listeners in &mut per_thread {
+                listeners.push((listener.try_clone().map_err(RunError::Listener)?, port(address.is_tls)));
+            }
+            addresses.push(address);
+        }
+        for (listeners, balancer) in
+            per_thread.into_iter().zip(AcceptBalancer::for_threads(count, Instant::now()))
+        {
+            let deps = FrontendDeps { settings: template.settings(), listeners, balancer, tls: tls.clone() };
+            template.runtime.spawn_local(spawn_frontend_when_ready(Rc::clone(&self.replica), deps));
+        }
+        template.log.info("using frontend threads for client connections", &[("count", &count)]);
+        Ok(addresses)
+    }
+}
+
+/// Runs the initial corruption check, which compares this member's data with that of its peers. Returns the
+/// signal that interrupted the check, if there was one.
+async fn check_for_corruption(
+    replica: &ReplicaThread,
+    member_id: u64,
+    signals: &Signals,
+) -> Result<Option<Signal>, RunError> {
+    let (context, id) = (replica.context(), format!("{member_id:x}"));
+    context.log.info("starting initial corruption check", &[("local-member-id", &id)]);
+    let outcome = Rc::new(Cell::new(None));
+    let (calls, slot) = (Rc::clone(&replica.internal_calls), Rc::clone(&outcome));
+    context.runtime.spawn_local(async move { slot.set(Some(calls.check_for_corruption().await)) });
+    loop {
+        if let Some(signal) = signals.pending() {
+            return Ok(Some(signal));
+        }
+        match outcome.take() {
+            // The member was removed or has received a snapshot. The caller finds that out for itself.
+            None if shutdown::cluster_exit_reason(replica).is_some() => return Ok(None),
+            None => context.next_tick().await,
+            Some(Ok(())) => {
+                context
+                    .log
+                    .info("initial corruption checking passed; no corruption", &[("local-member-id", &id)]);
+                return Ok(None);
+            }
+            Some(Err(_)) => return Err(RunError::Inconsistent { member_id }),
+        }
+    }
+}
+
+/// Waits until the member has caught up with the cluster, then logs that it is ready and notifies systemd.
+async fn announce_when_ready(replica: Rc<ReplicaThread>, addresses: [(Traffic, Vec<ListenAddress>); 2]) {
+    replica.readiness.catch_up(&replica.internal_calls).await;
+    let log = &replica.context().log;
+    log.info("ready to serve client requests", &[]);
+    for (traffic, addresses) in &addresses {
+        for ListenAddress { address, is_tls } in addresses {
+            let message = match is_tls {
+                true => "serving client traffic securely",
+                false => "serving client traffic insecurely; this is strongly discouraged!",
+            };
+            log.info(message, &[("traffic", &traffic.label()), ("address", address)]);
+        }
+    }
+    systemd::report(log, systemd::ServiceState::Ready);
+}

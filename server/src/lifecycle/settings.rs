@@ -1,0 +1,124 @@
+//! Derives the settings of the replica, the dispatcher and the transport from the server's [`Config`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::lease::lessor::NOTE_INTERVAL;
+use engine::types::Member;
+use engine::{replica, wal};
+use net::gocompat::url::Url;
+use net::http::access::Access;
+use net::jwt::Jwt;
+use net::{grpc, service};
+
+use crate::config::{Allowed, Config};
+use crate::datadir::Identity;
+use crate::runtime::{random, wall_clock};
+use crate::transport::TransportConfig;
+use crate::version;
+
+/// The history cache may use at most the memory available to the process divided by this. Data that it evicts
+/// stays in the kernel's page cache for as long as memory is free.
+const HISTORY_CACHE_MEMORY_DIVISOR: u64 = 8;
+
+/// Allowance for encoding overhead on top of `--max-request-bytes`.
+const REQUEST_OVERHEAD_BYTES: usize = 512 << 10;
+
+fn request_bytes_max(config: &Config) -> usize {
+    usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX)
+}
+
+pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Config) -> replica::Config {
+    let mut settings =
+        replica::Config::new(identity.cluster_id, identity.member_id, u64::from_le_bytes(random()));
+    settings.founders = identity.founders.clone();
+    settings.name = config.name.clone();
+    settings.client_urls = url_strings(&config.advertise_client_urls);
+    settings.strict_reconfig = config.strict_reconfig_check;
+    settings.learners_max = u16::try_from(config.max_learners.max(0)).unwrap_or(u16::MAX);
+    settings.raft.pre_vote = config.pre_vote;
+    settings.comparisons = config.comparisons;
+    settings.token_ttl = config.auth_token_ttl;
+    settings.heartbeat = config.heartbeat;
+    settings.request_timeout = config.request_timeout();
+    settings.raft.election_ticks = config.election_ticks();
+    settings.raft.kept_entries_max = config.snapshot_catchup_entries;
+    settings.request_bytes_max = request_bytes_max(config);
+    settings.checkpoint_entries = config.checkpoint_entries;
+    settings.quota_bytes = config.quota_backend_bytes;
+    settings.lease_notes = config.has_gate("LeaseCheckpoint").then_some(NOTE_INTERVAL);
+    if let Some(bytes) = tuning::probe::memory::memory_bytes() {
+        let share = usize::try_from(bytes / HISTORY_CACHE_MEMORY_DIVISOR).unwrap_or(usize::MAX);
+        settings.history.resident_bytes = settings.history.resident_bytes.min(share);
+    }
+    settings.wal = wal.for_entries(settings.request_bytes_max.saturating_add(REQUEST_OVERHEAD_BYTES));
+    settings
+}
+
+pub(super) fn dispatcher_config(config: &Config, jwt: Option<Arc<Jwt>>) -> service::Config {
+    let never = Duration::from_secs(u64::from(u32::MAX));
+    service::Config {
+        grpc: grpc::Config {
+            http: net::h2::Config {
+                max_concurrent_streams: config.max_concurrent_streams,
+                ping_interval_min: config.keepalive.min_time,
+                keepalive_interval: config.keepalive.interval.unwrap_or(never),
+                keepalive_timeout: config.keepalive.timeout.unwrap_or(never),
+                is_web: false,
+                is_own: false,
+            },
+            message_len_max: request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES),
+            route: service::lookup,
+        },
+        ops_max: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
+        chunk_len: config.max_request_bytes,
+        version: version::ETCD.into(),
+        storage_version: version::CLUSTER.into(),
+        quota: config.quota_backend_bytes.map_or(0, |bytes| bytes as i64),
+        clock: wall_clock(),
+        watch: engine::watch::Config {
+            progress_interval: config.watch_progress_notify_interval,
+            ..engine::watch::Config::default()
+        },
+        leader_grace: 3 * config.election,
+        knows_by_certificate: config.client_security.client_cert_auth,
+        jwt,
+    }
+}
+
+/// Returns the maximum size of a JSON gateway request, or `None` if the gateway is disabled. It is twice the
+/// gRPC limit, because base64 makes keys and values a third longer and the field names add to that.
+pub(super) fn gateway_request_bytes_max(config: &Config) -> Option<usize> {
+    let bytes = request_bytes_max(config).saturating_mul(2).saturating_add(REQUEST_OVERHEAD_BYTES);
+    config.enable_grpc_gateway.then_some(bytes)
+}
+
+/// Builds the transport's settings. `existing_members` are those of the cluster that this start has just
+/// joined.
+pub(super) fn transport_config(
+    config: &Config,
+    identity: &Identity,
+    existing_members: Vec<Member>,
+) -> TransportConfig {
+    TransportConfig {
+        cluster_id: identity.cluster_id,
+        member_id: identity.member_id,
+        peer_urls: url_strings(&config.initial_advertise_peer_urls),
+        initial_members: [identity.founders.clone(), existing_members].concat(),
+        ack_timeout: 2 * config.election,
+    }
+}
+
+/// Returns the `Host` and CORS rules for HTTP requests on a client port.
+pub(super) fn http_access(config: &Config, is_tls: bool) -> Access {
+    // An empty list allows everything.
+    let names = |list: &Allowed| match list {
+        Allowed::Any => Vec::new(),
+        Allowed::Only(names) => names.clone(),
+    };
+    Access { hosts: names(&config.host_whitelist), tls: is_tls, origins: names(&config.cors) }
+}
+
+fn url_strings(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(|url| url.as_str().to_owned()).collect()
+}

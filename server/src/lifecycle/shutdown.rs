@@ -1,0 +1,161 @@
+//! Waits for a reason to exit, and shuts the member down gracefully.
+//!
+//! A graceful shutdown is an optimization. Every acknowledged write is already in the WAL, so each step has a
+//! time limit and may be cut short. The next start then only has more to replay.
+
+use std::time::{Duration, Instant};
+
+use super::signals::{Signal, Signals};
+use super::systemd;
+use crate::config::Config;
+use crate::conn::ConnectionHandler;
+use crate::threads::ReplicaThread;
+
+/// Time that calls in progress have to finish.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time that another member has to become leader.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time limit for the whole shutdown, including the final checkpoint.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(4500);
+
+/// How long a removed member keeps responding to its peers before it shuts down. etcd waits just as long.
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+/// Delay between two checks of whether a step has finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The reason why a running member stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ExitReason {
+    /// The process received SIGTERM or SIGINT.
+    Signal(Signal),
+    /// The member was removed from the cluster.
+    Removed,
+    /// The member was too far behind and has received a Raft snapshot, which the next start installs.
+    SnapshotReceived,
+}
+
+/// Returns the reason to exit that comes from the cluster, if there is one.
+pub(super) fn cluster_exit_reason(thread: &ReplicaThread) -> Option<ExitReason> {
+    let replica = &thread.context().state.borrow().store;
+    if replica.wants_reopening() {
+        Some(ExitReason::SnapshotReceived)
+    } else {
+        replica.is_removed().then_some(ExitReason::Removed)
+    }
+}
+
+/// Checks for a reason to exit on every timer tick, and returns the first one.
+pub(super) async fn wait_for_exit_reason(thread: &ReplicaThread, signals: &Signals) -> ExitReason {
+    loop {
+        match signals.pending().map(ExitReason::Signal).or_else(|| cluster_exit_reason(thread)) {
+            Some(reason) => return reason,
+            None => thread.context().next_tick().await,
+        }
+    }
+}
+
+/// Logs `reason` and stops the member. After a received snapshot, nothing is drained or written, because the
+/// snapshot replaces the member's state.
+pub(super) async fn shut_down(thread: &ReplicaThread, reason: ExitReason, config: &Config) {
+    let log = &thread.context().log;
+    match reason {
+        ExitReason::SnapshotReceived => {
+            log.info("received a Raft snapshot; restarting the process to install it", &[]);
+            // Otherwise the frontend threads would treat the exit of the replica thread as a fatal error.
+            return thread.frontends.request_drain();
+        }
+        ExitReason::Signal(signal) => {
+            log.info("received signal; shutting down", &[("signal", &signal.name())])
+        }
+        ExitReason::Removed => {
+            let error = "the member has been permanently removed from the cluster";
+            log.warn("server error", &[("error", &error)]);
+            log.warn("data-dir used by this member must be removed", &[]);
+            // The other members may still need a response from this one to complete the change.
+            thread.context().runtime.sleep(REMOVAL_GRACE_PERIOD).await;
+        }
+    }
+    systemd::report(log, systemd::ServiceState::Stopping);
+    log.info(
+        "closing etcd server",
+        &[("name", &config.name), ("data-dir", &config.data_dir.display().to_string())],
+    );
+    let started_at = Instant::now();
+    drain_calls(thread, started_at).await;
+    transfer_leadership(thread).await;
+    stop_replica(thread, started_at + SHUTDOWN_TIMEOUT).await;
+    log.info("closed etcd server", &[("name", &config.name)]);
+}
+
+/// Stops accepting calls and waits for those in progress.
+///
+/// Client connections are closed first. Internal connections follow only after the frontend threads have
+/// finished, because their calls still need them.
+async fn drain_calls(thread: &ReplicaThread, started_at: Instant) {
+    let context = thread.context();
+    context.is_draining.set(true);
+    thread.frontends.request_drain();
+    context.state.borrow_mut().dispatcher.shutdown(started_at);
+    context.wake();
+    while started_at.elapsed() < DRAIN_TIMEOUT && !thread.frontends.are_drained() {
+        context.runtime.sleep(POLL_INTERVAL).await;
+    }
+    context.state.borrow_mut().dispatcher.shutdown_own(Instant::now());
+    context.wake();
+    while started_at.elapsed() < DRAIN_TIMEOUT && !thread.handler.connections().is_drained() {
+        context.runtime.sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Transfers leadership to another voter if this member is the leader, so that the cluster does not have to
+/// wait for an election timeout.
+async fn transfer_leadership(thread: &ReplicaThread) {
+    let (context, started_at) = (thread.context(), Instant::now());
+    let (local_id, transferee) = {
+        let replica = &mut context.state.borrow_mut().store;
+        (replica.member(), replica.hand_over(started_at))
+    };
+    let Some(transferee) = transferee else { return };
+    context.wake();
+    let (local, next) = (format!("{local_id:x}"), format!("{transferee:x}"));
+    context.log.info(
+        "leadership transfer starting",
+        &[("local-member-id", &local), ("current-leader-member-id", &local), ("transferee-member-id", &next)],
+    );
+    let leader = || context.state.borrow().store.raft().leader().map(|leader| leader.0);
+    while leader() != Some(transferee) {
+        if started_at.elapsed() > LEADER_TRANSFER_TIMEOUT {
+            let error = "timed out waiting for the other member to become leader";
+            context.log.warn("leadership transfer failed", &[("local-member-id", &local), ("error", &error)]);
+            return;
+        }
+        context.runtime.sleep(POLL_INTERVAL).await;
+    }
+    context.log.info(
+        "leadership transfer finished",
+        &[
+            ("local-member-id", &local),
+            ("old-leader-member-id", &local),
+            ("new-leader-member-id", &next),
+            ("took", &started_at.elapsed()),
+        ],
+    );
+}
+
+/// Has the replica seal the WAL and write a final checkpoint, and waits for that until `deadline`.
+async fn stop_replica(thread: &ReplicaThread, deadline: Instant) {
+    let context = thread.context();
+    let is_stopped = || context.state.borrow().store.is_stopped();
+    context.state.borrow_mut().store.stop();
+    thread.disk_io.update_checkpoint_urgency();
+    while Instant::now() < deadline && !is_stopped() {
+        context.wake();
+        context.runtime.sleep(POLL_INTERVAL).await;
+    }
+    if !is_stopped() {
+        context.log.warn("timed out writing the final checkpoint; the next start will replay the WAL", &[]);
+    }
+}

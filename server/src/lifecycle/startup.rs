@@ -1,0 +1,217 @@
+//! The phases of startup that run before the executor exists.
+//!
+//! [`prepare`] lists them in order. They use blocking calls on the main thread, and acquire everything that
+//! the server needs to run: credentials, ports, the data directory and the recovered replica.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Instant;
+
+use engine::disk::record::Recorder;
+use engine::replica::open::Opened;
+use engine::types::Member;
+use net::gocompat::duration::GoDuration;
+use net::gocompat::url::Url;
+use net::jwt::Jwt;
+use tuning::probe::limits::{check_open_files, open_files};
+
+use super::error::RunError;
+use super::io_backend::IoBackend;
+use super::listeners::{BoundListener, bind};
+use super::recovery::{Recovery, supports_mmap};
+use super::settings::replica_config;
+use super::signals::Signals;
+use crate::bootstrap::addresses::{LOOK_UP_MAX, resolve_by_system};
+use crate::bootstrap::discovery::srv::look_up_by_system;
+use crate::bootstrap::fetch::{Connection, connect_plainly};
+use crate::bootstrap::{self, Outside};
+use crate::config::{Config, Security};
+use crate::datadir::{self, DataDir, Found, Identity, LOCK_WAIT};
+use crate::disk_io::{BlockingIo, WalIo};
+use crate::runtime::Runtime;
+use crate::runtime::watchdog::{self, WatchdogTick};
+use crate::telemetry::logging::Logger;
+use crate::tls::{self, Ends, Files};
+
+/// The resources that startup has acquired.
+pub(super) struct Prepared {
+    pub credentials: Credentials,
+    pub listeners: Listeners,
+    /// The members of the cluster that this start has joined. Empty unless the member is new to an existing
+    /// cluster.
+    pub existing_members: Vec<Member>,
+    pub dir: DataDir,
+    pub backend: IoBackend,
+    pub storage: Storage,
+    pub watchdog: WatchdogTick,
+}
+
+/// The TLS files and the JWT key, each of which is `None` if it is not configured.
+pub(super) struct Credentials {
+    pub peer_tls: Option<(Files, Ends)>,
+    pub client_tls: Option<(Files, Ends)>,
+    pub jwt: Option<Arc<Jwt>>,
+}
+
+/// The listening sockets, by the flag that configured them.
+pub(super) struct Listeners {
+    pub client: Vec<BoundListener>,
+    /// From `--listen-client-http-urls`. If there are any, the `client` listeners serve only gRPC.
+    pub client_http: Vec<BoundListener>,
+    pub peer: Vec<BoundListener>,
+    pub metrics: Vec<BoundListener>,
+}
+
+/// The recovered replica and the means to run its disk operations.
+pub(super) struct Storage {
+    pub opened: Opened,
+    pub wal_io: WalIo,
+    pub blocking_io: BlockingIo,
+}
+
+/// Runs all phases of startup that precede the event loop.
+pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Result<Prepared, RunError> {
+    check_open_files(open_files()).map_err(|error| RunError::OpenFileLimit(error.0.into()))?;
+    let is_initialized = inspect_data_dir(config, log)?;
+    config.log_start(log, is_initialized);
+    let credentials = load_credentials(config, log)?;
+    let client = bind(&config.listen_client_urls, config)?;
+    let client_http = bind(&config.listen_client_http_urls, config)?;
+
+    // Bootstrap comes before the peer port is bound. Otherwise members that are starting at the same time
+    // would connect to that port and wait for a response.
+    let (new_identity, existing_members) = if is_initialized {
+        (None, Vec::new())
+    } else {
+        let (identity, members) = bootstrap_member(config, &credentials, log)?;
+        (Some(identity), members)
+    };
+
+    // Nothing has been written so far, so a signal could terminate the process immediately.
+    signals.enable_graceful_shutdown();
+    let peer = bind(&config.listen_peer_urls, config)?;
+    let metrics = bind(&config.listen_metrics_urls, config)?;
+    let listeners = Listeners { client, client_http, peer, metrics };
+    let mut dir = lock_data_dir(config, new_identity)?;
+    let use_mmap = supports_mmap(&dir, log)?;
+    let backend = IoBackend::select(config, &dir, log)?;
+    let storage = open_storage(config, &mut dir, &backend, is_initialized, use_mmap, log, signals)?;
+    let watchdog = start_watchdog(backend.runtime)?;
+    Ok(Prepared { credentials, listeners, existing_members, dir, backend, storage, watchdog })
+}
+
+/// Returns whether the data directory already belongs to a member, and warns about unknown files in it.
+fn inspect_data_dir(config: &Config, log: &Logger) -> Result<bool, RunError> {
+    let inspection =
+        datadir::inspect(&config.data_dir, config.wal_dir.as_deref()).map_err(RunError::data_dir)?;
+    for file in &inspection.strangers {
+        let (name, dir) = (file.to_string(), config.data_dir.display().to_string());
+        log.warn("found invalid file under data directory", &[("filename", &name), ("data-dir", &dir)]);
+    }
+    Ok(matches!(inspection.found, Found::Ours(_)))
+}
+
+fn load_credentials(config: &Config, log: &Logger) -> Result<Credentials, RunError> {
+    Ok(Credentials {
+        peer_tls: load_tls(config, &config.peer_security, "starting with peer TLS", log)?,
+        client_tls: load_tls(config, &config.client_security, "starting with client TLS", log)?,
+        jwt: load_jwt(config)?,
+    })
+}
+
+/// Reads the TLS files that `security` names, if any, and logs `message`.
+fn load_tls(
+    config: &Config,
+    security: &Security,
+    message: &str,
+    log: &Logger,
+) -> Result<Option<(Files, Ends)>, RunError> {
+    if security.is_empty() && security.trusted_ca_file.is_empty() {
+        return Ok(None);
+    }
+    let (files, configs) =
+        Files::open(security, &config.tls, log).map_err(|error| RunError::Tls(error.into()))?;
+    log.info(message, &[("tls-info", &files.to_string()), ("cipher-suites", &config.cipher_suites)]);
+    Ok(Some((files, configs)))
+}
+
+/// Loads the token signing key if `--auth-token` selects JWT.
+fn load_jwt(config: &Config) -> Result<Option<Arc<Jwt>>, RunError> {
+    let Some(options) = config.auth_token.strip_prefix("jwt") else { return Ok(None) };
+    let seconds = |text: &str| GoDuration::parse(text).map(|ttl| ttl.to_std().as_secs());
+    let jwt = Jwt::open(options.strip_prefix(',').unwrap_or(options), seconds, |path| std::fs::read(path));
+    jwt.map(|jwt| Some(Arc::new(jwt))).map_err(|error| RunError::Jwt(error.into()))
+}
+
+/// Determines the identity of a member that starts for the first time, and the members of the cluster that it
+/// joins. This may query DNS, a discovery service or the other members.
+fn bootstrap_member(
+    config: &Config,
+    credentials: &Credentials,
+    log: &Logger,
+) -> Result<(Identity, Vec<Member>), RunError> {
+    let peer_tls = credentials.peer_tls.as_ref().map(|(_, configs)| configs);
+    let deadline = Instant::now() + LOOK_UP_MAX;
+    let resolve = |host: &str| resolve_by_system(host, deadline);
+    let connect = |url: &Url, timeout| -> io::Result<Box<dyn Connection>> {
+        let connection = connect_plainly(url, timeout)?;
+        match url.scheme().is_secure() {
+            true => Ok(Box::new(tls::secure_blocking(peer_tls, connection, url.host())?)),
+            false => Ok(connection),
+        }
+    };
+    let io = Outside { resolve: &resolve, connect: &connect, look_up: &look_up_by_system, log };
+    bootstrap::plan(config, io).map_err(RunError::Bootstrap)
+}
+
+/// Locks the existing data directory, or creates one for `new_identity`.
+fn lock_data_dir(config: &Config, new_identity: Option<Identity>) -> Result<DataDir, RunError> {
+    let wal_dir = config.wal_dir.as_deref();
+    match new_identity {
+        None => DataDir::open(&config.data_dir, wal_dir, LOCK_WAIT),
+        Some(identity) => DataDir::create(&config.data_dir, wal_dir, identity),
+    }
+    .map_err(RunError::data_dir)
+}
+
+/// Recovers the replica. On a first start, this also marks the data directory as initialized.
+fn open_storage(
+    config: &Config,
+    dir: &mut DataDir,
+    backend: &IoBackend,
+    is_initialized: bool,
+    use_mmap: bool,
+    log: &Logger,
+    signals: &Signals,
+) -> Result<Storage, RunError> {
+    let recorder = start_disk_recorder(config)?;
+    let (data_dir, wal_dir) = (dir.path().to_owned(), dir.log_dir().to_owned());
+    let blocking_io = BlockingIo::new(data_dir, wal_dir, recorder.clone(), config.stall_reads)?;
+    let mut settings = replica_config(config, dir.identity(), backend.wal_config(config));
+    settings.has_served = is_initialized;
+    let recovery = Recovery { settings, dir, blocking_io: &blocking_io, use_mmap, log };
+    let opened = recovery.run(config.force_new_cluster && is_initialized, signals)?;
+    for warning in &opened.warnings {
+        log.warn(warning, &[]);
+    }
+    if !is_initialized {
+        dir.commit(recorder.as_ref()).map_err(RunError::data_dir)?;
+    }
+    let wal_io = backend.open_wal(config, dir, recorder)?;
+    Ok(Storage { opened, wal_io, blocking_io })
+}
+
+/// Starts recording all disk operations if `--kontiki-record-disk` is set. Crash tests use the recording.
+fn start_disk_recorder(config: &Config) -> Result<Option<Recorder>, RunError> {
+    let Some(path) = &config.record_disk else { return Ok(None) };
+    let recorder = Recorder::create(path);
+    recorder.map(Some).map_err(|error| RunError::RecordDisk { path: path.clone(), cause: error.into() })
+}
+
+/// Starts the watchdog thread, which only the io_uring backend needs.
+fn start_watchdog(runtime: Runtime) -> Result<WatchdogTick, RunError> {
+    match runtime {
+        Runtime::Ring => watchdog::start().map_err(RunError::Watchdog),
+        Runtime::Portable => Ok(WatchdogTick::default()),
+    }
+}

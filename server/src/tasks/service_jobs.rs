@@ -1,0 +1,83 @@
+//! Runs the parts of client calls that the dispatcher cannot do itself.
+//!
+//! Hashing or verifying a password takes about 100 ms and must run on a blocking thread. A call of the Lock
+//! or Election service is a sequence of KV and watch requests, which a task makes over an internal
+//! connection.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use engine::replica::Replica;
+use net::concurrency;
+use net::service::{Front, PasswordWork, Recipe, Wanted};
+use tokio::sync::Semaphore;
+
+use crate::conn::{ConnectionHandler, connect_internal};
+use crate::context::{LoopState, ThreadContext};
+use crate::runtime::{PASSWORDS_MAX, half_of_processors, random, run_off_replica_cpu};
+
+/// Spawns a task for each job that the replica thread's dispatcher emits.
+pub(crate) struct ServiceJobs<H> {
+    /// Serves the internal connections of Lock and Election calls.
+    handler: Rc<H>,
+    /// Limits the blocking threads that password jobs may occupy.
+    password_slots: Semaphore,
+    /// The bcrypt cost for new password hashes.
+    bcrypt_cost: u32,
+}
+
+impl<H: ConnectionHandler<Store = Replica>> ServiceJobs<H> {
+    pub fn new(handler: Rc<H>, bcrypt_cost: u32) -> ServiceJobs<H> {
+        let password_slots = Semaphore::new(half_of_processors().min(PASSWORDS_MAX));
+        ServiceJobs { handler, password_slots, bcrypt_cost }
+    }
+
+    fn context(&self) -> &ThreadContext<Replica> {
+        &self.handler.connections().context
+    }
+
+    /// Starts all jobs that `dispatcher` has pending. The event loop calls this in every iteration.
+    pub fn start_pending(self: &Rc<Self>, dispatcher: &mut Front) {
+        while let Some(job) = dispatcher.poll_password() {
+            self.context().runtime.spawn_local(Rc::clone(self).run_password_job(job));
+        }
+        while let Some(call) = dispatcher.poll_recipe() {
+            self.context().runtime.spawn_local(Rc::clone(self).run_concurrency_call(call));
+        }
+    }
+
+    async fn run_password_job(self: Rc<Self>, job: PasswordWork) {
+        let context = self.context();
+        let _permit = self.password_slots.acquire().await.expect("the semaphore is never closed");
+        // The call may have been cancelled while the job was waiting for a slot.
+        if !context.state.borrow_mut().dispatcher.wants_password(&job) {
+            return;
+        }
+        let (cost, random_bytes) = (self.bcrypt_cost, random());
+        let done =
+            context.runtime.spawn_blocking(move || run_off_replica_cpu(|| job.run(cost, random_bytes))).await;
+        let outcome = {
+            let LoopState { store, dispatcher } = &mut *context.state.borrow_mut();
+            dispatcher.on_password(Instant::now(), done, store)
+        };
+        if let Err(fatal) = outcome {
+            context.exit_fatal(&fatal);
+        }
+        context.wake();
+    }
+
+    /// Serves one call of the Lock or Election service.
+    async fn run_concurrency_call(self: Rc<Self>, call: Recipe) {
+        let context = self.context();
+        let send = |message: Vec<u8>| {
+            context.state.borrow_mut().dispatcher.tell_recipe(&call, &message);
+            context.wake();
+        };
+        let connect = || connect_internal(&self.handler, Wanted::Own);
+        let outcome =
+            concurrency::serve(call.method, &call.message, connect, call.token.as_deref(), &call.gone, send)
+                .await;
+        context.state.borrow_mut().dispatcher.end_recipe(&call, outcome);
+        context.wake();
+    }
+}

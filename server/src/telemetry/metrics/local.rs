@@ -1,0 +1,164 @@
+//! Per-thread metrics, which the request path updates without atomic operations or label lookups.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::request::AlarmKind;
+use net::api::route::{Method, ROUTES};
+use net::grpc::Code;
+use net::service::Front;
+use prometheus::Gauge;
+use prometheus::local::{LocalHistogram, LocalIntCounter};
+
+use super::grpc::GrpcMetrics;
+use super::peer::PeerMetrics;
+use super::process::ProcessStats;
+use super::registry::Metrics;
+use super::series::{Contribution, SeriesCache};
+use crate::telemetry::status::ReplicaStatus;
+
+/// The counts of one thread that have not been added to the shared registry yet.
+pub(crate) struct ThreadMetrics {
+    /// The registry, for events that are rare enough to be counted there directly.
+    pub shared: Arc<Metrics>,
+    pub peers: Rc<PeerMetrics>,
+    pub slow_apply: LocalIntCounter,
+    pub lease_ttl: LocalHistogram,
+    pub wal_fsync: LocalHistogram,
+    wal_write: LocalHistogram,
+    wal_write_bytes: Cell<u64>,
+    hash_kv: LocalHistogram,
+    defragment: LocalHistogram,
+    snapshot: LocalHistogram,
+    grpc: GrpcMetrics,
+    dispatcher: DispatcherContributions,
+    /// Every alarm that has been reported, so that it can be reset to 0 when it is disarmed.
+    alarms: SeriesCache<Gauge, 2>,
+}
+
+/// The totals of this thread's dispatcher as of the previous flush.
+#[derive(Default)]
+struct DispatcherContributions {
+    /// Keyed by client API version and request type.
+    client_requests: SeriesCache<(prometheus::IntCounter, Contribution), 2>,
+    received_bytes: Contribution,
+    sent_bytes: Contribution,
+    ranges: Contribution,
+    puts: Contribution,
+    deletes: Contribution,
+    txns: Contribution,
+    watch_streams: Contribution,
+    watchers: Contribution,
+    slow_watchers: Contribution,
+    pending_events: Contribution,
+    events: Contribution,
+}
+
+impl ThreadMetrics {
+    /// Creates the metrics of one thread. `is_extensive` enables a latency histogram for each gRPC method.
+    pub fn new(shared: Arc<Metrics>, is_extensive: bool) -> ThreadMetrics {
+        ThreadMetrics {
+            peers: Rc::new(PeerMetrics::new(Arc::clone(&shared))),
+            slow_apply: shared.slow_apply.local(),
+            lease_ttl: shared.lease_ttl.local(),
+            wal_fsync: shared.wal_fsync.local(),
+            wal_write: shared.wal_write.local(),
+            wal_write_bytes: Cell::new(0),
+            hash_kv: shared.hash_rev_duration.local(),
+            defragment: shared.defragmentation.local(),
+            snapshot: shared.backend_snapshot.local(),
+            grpc: GrpcMetrics::new(Arc::clone(&shared), is_extensive),
+            dispatcher: DispatcherContributions::default(),
+            alarms: SeriesCache::default(),
+            shared,
+        }
+    }
+
+    /// Records the duration of a completed call, from the request to the end of the response. `route` is an
+    /// index into [`ROUTES`].
+    pub fn on_call_completed(&self, route: usize, code: Code, took: Duration) {
+        self.grpc.observe_duration(route, took);
+        let histogram = match ROUTES[route].method {
+            Method::HashKV => &self.hash_kv,
+            Method::Defragment => &self.defragment,
+            Method::Snapshot => &self.snapshot,
+            _ => return,
+        };
+        if code == Code::Ok {
+            histogram.observe(took.as_secs_f64());
+        }
+    }
+
+    /// Records a completed write of a WAL block.
+    pub fn on_wal_write(&self, len_bytes: usize, took: Duration) {
+        self.wal_write.observe(took.as_secs_f64());
+        self.wal_write_bytes.update(|total| total + len_bytes as u64);
+    }
+
+    /// Adds everything that this thread and its `dispatcher` have counted to the shared registry.
+    pub fn flush(&self, dispatcher: &Front) {
+        self.flush_local();
+        let (shared, own) = (&self.shared, &self.dispatcher);
+        for row in dispatcher.versions().rows() {
+            for (kind, total) in [("unary", row.unary), ("stream", row.streams)] {
+                let series = own.client_requests.get([row.version.clone(), kind.to_owned()], |labels| {
+                    (shared.client_requests.with_label_values(labels), Contribution::default())
+                });
+                series.1.update_counter(&series.0, total);
+            }
+        }
+        let (watches, events) = dispatcher.watch_counts();
+        own.watch_streams.update_gauge(&shared.watch_streams, watches.streams as u64);
+        own.watchers.update_gauge(&shared.watchers, watches.watchers as u64);
+        own.slow_watchers.update_gauge(&shared.slow_watchers, watches.behind as u64);
+        own.pending_events.update_gauge(&shared.pending_events, watches.queued as u64);
+        own.events.update_counter(&shared.events, events);
+        let operations = dispatcher.operations();
+        own.ranges.update_counter(&shared.ranges, operations.ranges);
+        own.puts.update_counter(&shared.puts, operations.puts);
+        own.deletes.update_counter(&shared.deletes, operations.deletes);
+        own.txns.update_counter(&shared.txns, operations.txns);
+        let stats = dispatcher.tally();
+        let (received, sent) = stats.bytes();
+        own.received_bytes.update_counter(&shared.client_received_bytes, received);
+        own.sent_bytes.update_counter(&shared.client_sent_bytes, sent);
+        for (route, counts) in stats.counts().iter().enumerate() {
+            self.grpc.update_counts(route, counts);
+        }
+    }
+
+    /// Flushes the metrics that are counted in this struct, as opposed to in the dispatcher.
+    pub(super) fn flush_local(&self) {
+        self.slow_apply.flush();
+        [&self.lease_ttl, &self.wal_fsync, &self.wal_write, &self.hash_kv, &self.defragment, &self.snapshot]
+            .into_iter()
+            .for_each(LocalHistogram::flush);
+        if let bytes @ 1.. = self.wal_write_bytes.take() {
+            self.shared.wal_write_bytes.add(bytes as f64);
+        }
+        self.grpc.flush_durations();
+        self.peers.flush();
+    }
+
+    /// Returns the body of a `/metrics` response. Only the replica thread may call this.
+    pub fn scrape(&self, status: &ReplicaStatus, dispatcher: &Front) -> String {
+        self.flush(dispatcher);
+        self.set_alarms(&status.alarms);
+        self.shared.set_replica_status(status);
+        self.shared.set_process_stats(&ProcessStats::read());
+        // Scrapes are served one at a time, so this is the only one.
+        self.shared.scrapes_in_flight.set(1.0);
+        self.shared.render()
+    }
+
+    /// Sets the gauge of each alarm in `active` to 1, and that of every earlier alarm to 0.
+    pub(super) fn set_alarms(&self, active: &[(u64, AlarmKind)]) {
+        self.alarms.for_each(|gauge| gauge.set(0.0));
+        for (member, kind) in active {
+            let labels = [kind.name().to_owned(), format!("{member:x}")];
+            self.alarms.get(labels, |labels| self.shared.alarms.with_label_values(labels)).set(1.0);
+        }
+    }
+}

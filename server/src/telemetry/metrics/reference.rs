@@ -1,0 +1,172 @@
+//! Generates `docs/reference/metrics.md` from the metric definitions, and checks that the file is current.
+
+use std::fmt::Write as _;
+
+use super::registry::SECTIONS;
+
+/// The metrics of etcd 3.6.16 that Kontiki does not export, in groups, each with the reason.
+pub(super) const ABSENT: &[(&[&str], &str)] = &[
+    (
+        &["etcd_server_apply_duration_seconds", "etcd_server_range_duration_seconds"],
+        "Requests are applied and read in batches, without reading the clock for each one. \
+         Use `grpc_server_handling_seconds` or the slow request log.",
+    ),
+    (
+        &["etcd_mvcc_hash_duration_seconds"],
+        "`Hash` does not scan the database (see [compatibility](compatibility.md)).",
+    ),
+    (&["etcd_mvcc_db_open_read_transactions"], "Reads do not open transactions."),
+    (
+        &[
+            "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
+            "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
+        ],
+        "Compaction does not pause requests.",
+    ),
+    (
+        &[
+            "etcd_debugging_disk_backend_commit_rebalance_duration_seconds",
+            "etcd_debugging_disk_backend_commit_spill_duration_seconds",
+            "etcd_debugging_disk_backend_commit_write_duration_seconds",
+        ],
+        "These are stages of a bbolt commit. Kontiki does not store its data in bbolt.",
+    ),
+    (
+        &[
+            "etcd_snap_fsync_duration_seconds",
+            "etcd_snap_db_fsync_duration_seconds",
+            "etcd_snap_db_save_total_duration_seconds",
+            "etcd_debugging_snap_save_total_duration_seconds",
+            "etcd_debugging_snap_save_marshalling_duration_seconds",
+            "etcd_server_snapshot_apply_in_progress_total",
+        ],
+        "Kontiki does not write or receive etcd's Raft snapshot files.",
+    ),
+    (
+        &[
+            "etcd_network_active_peers",
+            "etcd_network_known_peers",
+            "etcd_network_disconnected_peers_total",
+            "etcd_network_peer_received_failures_total",
+            "etcd_network_server_stream_failures_total",
+        ],
+        "The peer protocol differs from etcd's. Lost and re-established peer connections are logged.",
+    ),
+    (
+        &[
+            "etcd_network_snapshot_send_success",
+            "etcd_network_snapshot_send_failures",
+            "etcd_network_snapshot_send_inflights_total",
+            "etcd_network_snapshot_send_total_duration_seconds",
+            "etcd_network_snapshot_receive_success",
+            "etcd_network_snapshot_receive_failures",
+            "etcd_network_snapshot_receive_inflights_total",
+            "etcd_network_snapshot_receive_total_duration_seconds",
+        ],
+        "Raft snapshots are sent in chunks between other peer messages, not as separate transfers.",
+    ),
+    (
+        &["etcd_server_learner_promote_successes", "etcd_server_learner_promote_failures"],
+        "Use `grpc_server_handled_total` for the method `MemberPromote`.",
+    ),
+    (
+        &[
+            "etcd_debugging_store_expires_total",
+            "etcd_debugging_store_reads_total",
+            "etcd_debugging_store_writes_total",
+            "etcd_debugging_store_watchers",
+            "etcd_debugging_store_watch_requests_total",
+        ],
+        "These describe etcd's v2 store.",
+    ),
+    (
+        &[
+            "etcd_grpc_proxy_cache_hits_total",
+            "etcd_grpc_proxy_cache_keys_total",
+            "etcd_grpc_proxy_cache_misses_total",
+            "etcd_grpc_proxy_events_coalescing_total",
+            "etcd_grpc_proxy_watchers_coalescing_total",
+        ],
+        "These describe etcd's gRPC proxy and are always zero in a server.",
+    ),
+    (&["etcd_server_go_version", "go_*"], "Kontiki is not written in Go."),
+];
+
+const INTRODUCTION: &str = "\
+# Metrics
+
+<!-- Generated file. To update it, run: UPDATE_DOCS=1 cargo test -p kontiki-server reference_page -->
+
+Kontiki serves Prometheus metrics at `/metrics`, on the client URLs and on `--listen-metrics-urls`. The
+names, types and histogram buckets are those of etcd 3.6.16, so existing dashboards and alerts keep working.
+Names that start with `kontiki_` are additions.
+
+A metric that has no meaningful value is omitted instead of being reported as zero. A gauge appears once it
+has a value, and most labelled series appear when they are first used. When the server runs more than one
+thread for clients, request and watch metrics can lag by about 250 ms.
+";
+
+const SLOW_REQUESTS: &str = r#"
+## Slow request log
+
+A KV request that takes longer than `--warning-apply-duration` (default 100 ms) is logged as
+`apply request took too long`. Any other unary request that takes longer than
+`--warning-unary-request-duration` (default 300 ms) is logged as `request stats`. Each thread logs at most
+ten requests per second, and `not-logged-before` gives the number that were skipped since the previous
+message. Keys and values are never logged.
+
+```
+{"level":"warn",...,"msg":"apply request took too long","took":"101.576671ms","expected-duration":"100ms","prefix":"",
+ "request":"/etcdserverpb.KV/Put size:6","response":"Ok","queued":"12.4µs","logged":"101.541ms","applied":"0s",
+ "sent":"21.1µs","longest-log-write":"101.529161ms","longest-turn":"0s","not-logged-before":0}
+```
+
+`took` is the time from receiving the request until the response has been written to the socket. It is
+divided into the stages below, and the last stage listed is the one in which the request ended. Times are
+measured once per batch of requests.
+
+| Stage | Ends when |
+|---|---|
+| `queued` | A write is handed to the WAL, or a read has its read index and any data that had to be loaded from disk. |
+| `logged` | The write is durable. This includes waiting for earlier writes. |
+| `applied` (writes), `read` (reads) | The response has been built. |
+| `sent` | The whole response has been written to the socket. For a large response, this depends on how fast the client reads. |
+
+`longest-log-write` is the longest WAL write that ended during the request. A high value points to a slow
+disk. `longest-turn` is the longest event-loop iteration in the same period. A high value points to a large
+request or to overload. Both are `0s` if nothing took 10 ms or more.
+"#;
+
+/// Formats `names` as a comma-separated list of code spans.
+fn code_list(names: &[&str]) -> String {
+    names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
+}
+
+fn generate() -> String {
+    let mut page = INTRODUCTION.to_owned();
+    for (title, metrics) in SECTIONS {
+        write!(page, "\n## {title}\n\n| Name | Type | Labels | Description |\n|---|---|---|---|\n").unwrap();
+        for (kind, metric) in *metrics {
+            let labels = code_list(metric.labels);
+            writeln!(page, "| `{}` | {kind} | {labels} | {} |", metric.name, metric.help).unwrap();
+        }
+    }
+    page.push_str("\n## etcd metrics that are not exported\n\n| Names | Reason |\n|---|---|\n");
+    for (names, reason) in ABSENT {
+        writeln!(page, "| {} | {reason} |", code_list(names)).unwrap();
+    }
+    page + SLOW_REQUESTS
+}
+
+#[test]
+fn reference_page_matches_the_metric_definitions() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
+    let expected = generate();
+    if std::env::var_os("UPDATE_DOCS").is_some_and(|value| value == "1") {
+        std::fs::write(path, &expected).unwrap();
+    }
+    assert!(
+        std::fs::read_to_string(path).unwrap() == expected,
+        "docs/reference/metrics.md is out of date. Run this test with UPDATE_DOCS=1 to regenerate it."
+    );
+}

@@ -1,0 +1,419 @@
+//! The definitions of all metrics, and the registry that renders them for a scrape.
+
+use prometheus::core::Collector;
+use prometheus::{
+    CounterVec, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, Registry,
+    TextEncoder,
+};
+
+use super::process::ProcessStats;
+use super::series::{OptionalCounter, OptionalGauge, set_total};
+use crate::telemetry::status::ReplicaStatus;
+use crate::version;
+
+/// The upper bounds of a histogram's buckets. All are copied from etcd.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Buckets {
+    /// The metric is not a histogram.
+    None,
+    /// `count` bounds, of which the first is `start` and each further one is twice the previous one.
+    Doubling { start: f64, count: usize },
+    /// The defaults of the Prometheus client libraries: 5 ms to 10 s.
+    Default,
+}
+
+impl Buckets {
+    /// Returns the bounds in ascending order, without `+Inf`.
+    pub(super) fn bounds(self) -> Vec<f64> {
+        match self {
+            Buckets::None => Vec::new(),
+            Buckets::Doubling { start, count } => {
+                prometheus::exponential_buckets(start, 2.0, count).expect("invalid histogram buckets")
+            }
+            Buckets::Default => prometheus::DEFAULT_BUCKETS.to_vec(),
+        }
+    }
+}
+
+/// Disk latency: 1 ms to 8 s.
+const DISK: Buckets = Buckets::Doubling { start: 0.001, count: 14 };
+/// Round-trip time between members: 0.1 ms to 3 s.
+const ROUND_TRIP: Buckets = Buckets::Doubling { start: 0.0001, count: 16 };
+/// Duration of `HashKV`: 10 ms to 164 s.
+const HASH: Buckets = Buckets::Doubling { start: 0.01, count: 15 };
+/// Duration of `Snapshot`: 10 ms to 11 minutes.
+const SNAPSHOT: Buckets = Buckets::Doubling { start: 0.01, count: 17 };
+/// Duration of `Defragment`: 0.1 s to 7 minutes.
+const DEFRAGMENTATION: Buckets = Buckets::Doubling { start: 0.1, count: 13 };
+/// Duration of a compaction, in milliseconds: 0.1 s to 14 minutes.
+const COMPACTION: Buckets = Buckets::Doubling { start: 100.0, count: 14 };
+/// Lease TTL: 1 s to 97 days.
+const LEASE_TTL: Buckets = Buckets::Doubling { start: 1.0, count: 24 };
+
+/// The labels that identify a gRPC method.
+const METHOD: &[&str] = &["grpc_method", "grpc_service", "grpc_type"];
+
+/// The description of one metric.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Definition {
+    pub name: &'static str,
+    pub help: &'static str,
+    pub labels: &'static [&'static str],
+    pub buckets: Buckets,
+}
+
+impl Definition {
+    /// Provides the defaults for the optional columns of the table below.
+    const PLAIN: Definition = Definition { name: "", help: "", labels: &[], buckets: Buckets::None };
+
+    fn opts(&self) -> Opts {
+        Opts::new(self.name, self.help)
+    }
+
+    fn histogram_opts(&self) -> HistogramOpts {
+        HistogramOpts::from(self.opts()).buckets(self.buckets.bounds())
+    }
+
+    /// Registers a collector that was built from this definition, and returns a handle to it.
+    fn register<C: Collector + Clone + 'static>(
+        &self,
+        registry: &Registry,
+        built: prometheus::Result<C>,
+    ) -> C {
+        let registered =
+            built.and_then(|metric| registry.register(Box::new(metric.clone())).map(|()| metric));
+        registered.unwrap_or_else(|error| panic!("invalid definition of metric {}: {error}", self.name))
+    }
+}
+
+/// A metric type that can appear in the table below.
+trait Metric {
+    /// The Prometheus type, for the reference page.
+    #[cfg(test)]
+    const TYPE: &str;
+
+    fn register(definition: &Definition, registry: &Registry) -> Self;
+}
+
+macro_rules! impl_metric {
+    ($($type:ty, $kind:literal, |$d:ident| $build:expr $(, $wrap:expr)?;)*) => {$(
+        impl Metric for $type {
+            #[cfg(test)]
+            const TYPE: &str = $kind;
+
+            fn register($d: &Definition, registry: &Registry) -> Self {
+                $($wrap)?($d.register(registry, $build))
+            }
+        }
+    )*};
+}
+
+impl_metric! {
+    IntCounter, "counter", |d| IntCounter::with_opts(d.opts());
+    IntCounterVec, "counter", |d| IntCounterVec::new(d.opts(), d.labels);
+    OptionalCounter, "counter", |d| CounterVec::new(d.opts(), &[]), OptionalCounter;
+    OptionalGauge, "gauge", |d| GaugeVec::new(d.opts(), &[]), OptionalGauge;
+    GaugeVec, "gauge", |d| GaugeVec::new(d.opts(), d.labels);
+    Histogram, "histogram", |d| Histogram::with_opts(d.histogram_opts());
+    HistogramVec, "histogram", |d| HistogramVec::new(d.histogram_opts(), d.labels);
+}
+
+/// Defines [`Metrics`] from a table. Each section has a title for the reference page, and each row has the
+/// form `field: Type(optional labels and buckets), "name", "help";`.
+macro_rules! metrics {
+    ($($section:literal {
+        $($field:ident: $type:ident $(($($key:ident: $value:expr),*))?, $name:literal, $help:literal;)*
+    })*) => {
+        /// All metrics of the process. The fields can be updated from any thread.
+        pub(crate) struct Metrics {
+            $($(#[doc = $help] pub $field: $type,)*)*
+            registry: Registry,
+        }
+
+        impl Default for Metrics {
+            fn default() -> Metrics {
+                let registry = Registry::new();
+                Metrics {
+                    $($($field: Metric::register(
+                        &Definition { name: $name, help: $help, $($($key: $value,)*)? ..Definition::PLAIN },
+                        &registry,
+                    ),)*)*
+                    registry,
+                }
+            }
+        }
+
+        /// The title of each section, with the Prometheus type and the definition of each of its metrics.
+        #[cfg(test)]
+        pub(super) const SECTIONS: &[(&str, &[(&str, Definition)])] = &[$(($section, &[$((
+            <$type as Metric>::TYPE,
+            Definition { name: $name, help: $help, $($($key: $value,)*)? ..Definition::PLAIN },
+        )),*])),*];
+    };
+}
+
+metrics! {
+    "Consensus" {
+        has_leader: OptionalGauge, "etcd_server_has_leader",
+            "1 if this member knows of a leader, otherwise 0.";
+        is_leader: OptionalGauge, "etcd_server_is_leader", "1 if this member is the leader, otherwise 0.";
+        is_learner: OptionalGauge, "etcd_server_is_learner", "1 if this member is a learner, otherwise 0.";
+        leader_changes: IntCounter, "etcd_server_leader_changes_seen_total",
+            "Number of leader changes that this member has seen, including the first election.";
+        proposals_committed: OptionalGauge, "etcd_server_proposals_committed_total",
+            "Index of the last committed Raft entry.";
+        proposals_applied: OptionalGauge, "etcd_server_proposals_applied_total",
+            "Index of the last applied Raft entry.";
+        proposals_pending: OptionalGauge, "etcd_server_proposals_pending",
+            "Number of writes that this member has accepted and not yet responded to.";
+        proposals_failed: IntCounter, "etcd_server_proposals_failed_total",
+            "Number of accepted writes that were later rejected or timed out.";
+        slow_read_indexes: IntCounter, "etcd_server_slow_read_indexes_total",
+            "Number of linearizable reads that waited more than 500 ms for their read index.";
+        read_indexes_failed: IntCounter, "etcd_server_read_indexes_failed_total",
+            "Number of linearizable reads that never received a read index.";
+        heartbeat_send_failures: IntCounter, "etcd_server_heartbeat_send_failures_total",
+            "Number of heartbeats that this member sent late as leader, after two heartbeat intervals had \
+             passed. Each follower counts separately.";
+    }
+    "Peers" {
+        peer_round_trip: HistogramVec(labels: &["To"], buckets: ROUND_TRIP),
+            "etcd_network_peer_round_trip_time_seconds", "Round-trip time to another member, in seconds.";
+        peer_sent_failures: IntCounterVec(labels: &["To"]), "etcd_network_peer_sent_failures_total",
+            "Number of messages to another member that were dropped, plus the number of lost connections and \
+             failed connection attempts (about one per second while the member is down).";
+        peer_sent_bytes: IntCounterVec(labels: &["To"]), "etcd_network_peer_sent_bytes_total",
+            "Number of bytes sent to another member.";
+        peer_received_bytes: IntCounterVec(labels: &["From"]), "etcd_network_peer_received_bytes_total",
+            "Number of bytes received from another member.";
+    }
+    "Client requests" {
+        grpc_started: IntCounterVec(labels: METHOD), "grpc_server_started_total", "Number of RPCs started.";
+        grpc_handled: IntCounterVec(labels: &["grpc_code", "grpc_method", "grpc_service", "grpc_type"]),
+            "grpc_server_handled_total",
+            "Number of RPCs completed, by status code. RPCs on a connection that closes count as Canceled.";
+        grpc_received: IntCounterVec(labels: METHOD), "grpc_server_msg_received_total",
+            "Number of gRPC messages received.";
+        grpc_sent: IntCounterVec(labels: METHOD), "grpc_server_msg_sent_total",
+            "Number of gRPC messages sent.";
+        grpc_handling: HistogramVec(labels: METHOD, buckets: Buckets::Default),
+            "grpc_server_handling_seconds",
+            "Time from receiving a request until its response has been written to the socket, in seconds. \
+             Exported only with --metrics=extensive.";
+        client_requests: IntCounterVec(labels: &["client_api_version", "type"]),
+            "etcd_server_client_requests_total",
+            "Number of client requests, by the API version that the client reports. The version is 'unknown' \
+             if it reports none, and 'other' beyond 32 different versions.";
+        client_received_bytes: IntCounter, "etcd_network_client_grpc_received_bytes_total",
+            "Number of bytes of gRPC messages received from clients.";
+        client_sent_bytes: IntCounter, "etcd_network_client_grpc_sent_bytes_total",
+            "Number of bytes of gRPC messages sent to clients.";
+        slow_apply: IntCounter, "etcd_server_slow_apply_total",
+            "Number of KV requests that took longer than --warning-apply-duration.";
+    }
+    "Health checks and scrapes" {
+        health_success: IntCounter, "etcd_server_health_success", "Number of successful /health requests.";
+        health_failures: IntCounter, "etcd_server_health_failures", "Number of failed /health requests.";
+        healthchecks: IntCounterVec(labels: &["name", "status", "type"]), "etcd_server_healthchecks_total",
+            "Number of times that each check of /livez and /readyz has run, by result.";
+        healthcheck: GaugeVec(labels: &["name", "type"]), "etcd_server_healthcheck",
+            "1 if the most recent run of this /livez or /readyz check succeeded, otherwise 0.";
+        alarms: GaugeVec(labels: &["alarm_type", "server_id"]), "etcd_debugging_server_alarms",
+            "1 while the alarm is active, and 0 after it has been disarmed.";
+        scrapes: IntCounterVec(labels: &["code"]), "promhttp_metric_handler_requests_total",
+            "Number of scrapes, by HTTP status code.";
+        scrapes_in_flight: OptionalGauge, "promhttp_metric_handler_requests_in_flight",
+            "Number of scrapes being served.";
+    }
+    "Disk" {
+        wal_fsync: Histogram(buckets: DISK), "etcd_disk_wal_fsync_duration_seconds",
+            "Duration of the operation that makes a WAL block durable, in seconds. This is the write \
+             itself, or the fdatasync that follows it.";
+        wal_write: Histogram(buckets: DISK), "etcd_disk_wal_write_duration_seconds",
+            "Duration of WAL block writes, in seconds. A synchronous write also counts as an fsync.";
+        wal_write_bytes: OptionalGauge, "etcd_disk_wal_write_bytes_total",
+            "Number of bytes written to the WAL.";
+        backend_commit: Histogram(buckets: DISK), "etcd_disk_backend_commit_duration_seconds",
+            "Time that each index checkpoint spent in fsync, in seconds. The whole checkpoint takes longer, \
+             because it pauses for WAL writes, but it does not block requests.";
+        checkpoint_in_flight: OptionalGauge, "kontiki_checkpoint_inflight",
+            "1 while an index checkpoint is being written, otherwise 0.";
+        disk_full: OptionalGauge, "kontiki_disk_full",
+            "1 while this member is waiting for free disk space, otherwise 0. A full disk on only one \
+             member of a cluster does not raise the NOSPACE alarm.";
+        backend_snapshot: Histogram(buckets: SNAPSHOT), "etcd_disk_backend_snapshot_duration_seconds",
+            "Duration of successful Snapshot calls, in seconds.";
+        defragmentation: Histogram(buckets: DEFRAGMENTATION), "etcd_disk_backend_defrag_duration_seconds",
+            "Duration of successful Defragment calls, in seconds. They wait until compacted space has been \
+             reclaimed, and do not block other requests.";
+        defragments_in_flight: OptionalGauge, "etcd_disk_defrag_inflight",
+            "Number of Defragment calls in progress.";
+        quota_backend_bytes: OptionalGauge, "etcd_server_quota_backend_bytes",
+            "Storage quota in bytes. Omitted if there is no quota.";
+        db_total_size: OptionalGauge, "etcd_mvcc_db_total_size_in_bytes",
+            "Size of the database in bytes, including compacted data that has not been reclaimed yet.";
+        db_in_use_size: OptionalGauge, "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "Size of the database in bytes, excluding compacted data.";
+    }
+    "Key-value store" {
+        ranges: IntCounter, "etcd_mvcc_range_total",
+            "Number of range operations, including those in transactions.";
+        puts: IntCounter, "etcd_mvcc_put_total", "Number of put operations, including those in transactions.";
+        deletes: IntCounter, "etcd_mvcc_delete_total",
+            "Number of delete operations, including those in transactions.";
+        txns: IntCounter, "etcd_mvcc_txn_total", "Number of transactions.";
+        hash_rev_duration: Histogram(buckets: HASH), "etcd_mvcc_hash_rev_duration_seconds",
+            "Duration of successful HashKV calls, in seconds.";
+        keys: OptionalGauge, "etcd_debugging_mvcc_keys_total", "Number of keys.";
+        current_revision: OptionalGauge, "etcd_debugging_mvcc_current_revision",
+            "Current revision of the store.";
+        compact_revision: OptionalGauge, "etcd_debugging_mvcc_compact_revision",
+            "Revision of the last compaction, or -1 if there has been none.";
+        put_bytes: OptionalGauge, "etcd_debugging_mvcc_total_put_size_in_bytes",
+            "Total size in bytes of the keys and values put since the member started.";
+        compacted_keys: IntCounter, "etcd_debugging_mvcc_db_compaction_keys_total",
+            "Number of key versions removed by compaction.";
+        compaction_last: OptionalGauge, "etcd_debugging_mvcc_db_compaction_last",
+            "Unix time at which the last compaction finished.";
+        compaction_duration: Histogram(buckets: COMPACTION),
+            "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
+            "Time from a compaction until its space has been reclaimed, in milliseconds.";
+        auth_revision: OptionalGauge, "etcd_debugging_auth_revision",
+            "Current revision of the auth store. It starts at 1 and increases when users or roles change.";
+    }
+    "Watches" {
+        watch_streams: OptionalGauge, "etcd_debugging_mvcc_watch_stream_total", "Number of watch streams.";
+        watchers: OptionalGauge, "etcd_debugging_mvcc_watcher_total", "Number of watchers.";
+        slow_watchers: OptionalGauge, "etcd_debugging_mvcc_slow_watcher_total",
+            "Number of unsynced watchers, which are catching up from history.";
+        events: IntCounter, "etcd_debugging_mvcc_events_total", "Number of watch events sent.";
+        pending_events: OptionalGauge, "etcd_debugging_mvcc_pending_events_total",
+            "Number of watch events waiting to be sent.";
+    }
+    "Leases" {
+        leases_granted: IntCounter, "etcd_debugging_lease_granted_total", "Number of leases granted.";
+        leases_revoked: IntCounter, "etcd_debugging_lease_revoked_total", "Number of leases revoked.";
+        leases_renewed: IntCounter, "etcd_debugging_lease_renewed_total", "Number of lease renewals.";
+        leases_expired: IntCounter, "etcd_debugging_server_lease_expired_total", "Number of expired leases.";
+        lease_ttl: Histogram(buckets: LEASE_TTL), "etcd_debugging_lease_ttl_total",
+            "TTLs of granted leases, in seconds.";
+    }
+    "Identity and versions" {
+        server_id: GaugeVec(labels: &["server_id"]), "etcd_server_id",
+            "Always 1. The label is this member's ID in hexadecimal.";
+        server_version: GaugeVec(labels: &["server_version"]), "etcd_server_version",
+            "Always 1. The label is the etcd version that this server is compatible with.";
+        cluster_version: GaugeVec(labels: &["cluster_version"]), "etcd_cluster_version",
+            "Always 1. The label is the cluster version.";
+        build_info: GaugeVec(labels: &["version"]), "kontiki_build_info",
+            "Always 1. The label is the Kontiki version.";
+        feature_enabled: GaugeVec(labels: &["name", "stage"]), "etcd_server_feature_enabled",
+            "1 if the feature gate is enabled, otherwise 0.";
+    }
+    "Process" {
+        cpu_seconds: OptionalCounter, "process_cpu_seconds_total", "User and system CPU time, in seconds.";
+        start_time: OptionalGauge, "process_start_time_seconds", "Unix time at which the process started.";
+        resident_memory: OptionalGauge, "process_resident_memory_bytes", "Resident memory size in bytes.";
+        virtual_memory: OptionalGauge, "process_virtual_memory_bytes", "Virtual memory size in bytes.";
+        virtual_memory_max: OptionalGauge, "process_virtual_memory_max_bytes",
+            "Limit on the virtual memory size in bytes.";
+        open_fds: OptionalGauge, "process_open_fds", "Number of open file descriptors.";
+        max_fds: OptionalGauge, "process_max_fds", "Limit on the number of open file descriptors.";
+        os_fd_used: OptionalGauge, "os_fd_used", "Number of open file descriptors.";
+        os_fd_limit: OptionalGauge, "os_fd_limit", "Limit on the number of open file descriptors.";
+        network_received_bytes: OptionalCounter, "process_network_receive_bytes_total",
+            "Number of bytes received in the network namespace of the process.";
+        network_sent_bytes: OptionalCounter, "process_network_transmit_bytes_total",
+            "Number of bytes sent in the network namespace of the process.";
+    }
+}
+
+/// The status codes for which the Go client library exports a scrape counter from the start.
+const SCRAPE_CODES: [&str; 3] = ["200", "500", "503"];
+
+impl Metrics {
+    /// Creates the registry and sets the metrics that never change. Each item of `feature_gates` is the name
+    /// of a gate, its stage, and whether it is enabled.
+    pub fn new<'a>(member_id: u64, feature_gates: impl Iterator<Item = (&'a str, &'a str, bool)>) -> Metrics {
+        let metrics = Metrics::default();
+        let major_minor = version::CLUSTER.rsplit_once('.').map_or(version::CLUSTER, |(prefix, _)| prefix);
+        metrics.server_id.with_label_values(&[format!("{member_id:x}")]).set(1.0);
+        metrics.server_version.with_label_values(&[version::ETCD]).set(1.0);
+        metrics.cluster_version.with_label_values(&[major_minor]).set(1.0);
+        metrics.build_info.with_label_values(&[version::KONTIKI]).set(1.0);
+        for (name, stage, is_enabled) in feature_gates {
+            metrics.feature_enabled.with_label_values(&[name, stage]).set(f64::from(u8::from(is_enabled)));
+        }
+        for code in SCRAPE_CODES {
+            metrics.scrapes.with_label_values(&[code]);
+        }
+        metrics
+    }
+
+    /// Sets the metrics that describe the replica, except for the alarms.
+    pub(super) fn set_replica_status(&self, status: &ReplicaStatus) {
+        self.has_leader.set_flag(status.has_leader);
+        self.is_leader.set_flag(status.is_leader);
+        self.is_learner.set_flag(status.is_learner);
+        self.proposals_committed.set(status.commit_index as f64);
+        self.proposals_applied.set(status.applied_index as f64);
+        self.proposals_pending.set(status.proposals_pending as f64);
+        self.db_total_size.set(status.db_size_bytes as f64);
+        self.db_in_use_size.set(status.db_size_in_use_bytes as f64);
+        self.quota_backend_bytes.set_or_omit(status.quota_bytes.map(|bytes| bytes as f64));
+        self.disk_full.set_flag(status.is_disk_full);
+        self.defragments_in_flight.set(status.defragments_in_flight as f64);
+        self.put_bytes.set(status.put_bytes as f64);
+        self.auth_revision.set(status.auth_revision as f64);
+        self.keys.set(status.keys as f64);
+        self.current_revision.set(status.revision.0 as f64);
+        self.compact_revision.set(status.compact_revision.0 as f64);
+        set_total(&self.compacted_keys, status.compacted_keys);
+        set_total(&self.heartbeat_send_failures, status.heartbeats_late);
+        set_total(&self.proposals_failed, status.proposals_failed);
+        set_total(&self.slow_read_indexes, status.read_indexes_slow);
+        set_total(&self.read_indexes_failed, status.read_indexes_failed);
+        set_total(&self.leases_granted, status.leases_granted);
+        set_total(&self.leases_revoked, status.leases_revoked);
+        set_total(&self.leases_renewed, status.leases_renewed);
+        set_total(&self.leases_expired, status.leases_expired);
+    }
+
+    /// Sets the metrics that describe the process. Values that could not be read are omitted.
+    pub(super) fn set_process_stats(&self, stats: &ProcessStats) {
+        self.cpu_seconds.set_or_omit(stats.cpu_seconds);
+        self.start_time.set_or_omit(stats.start_time_seconds);
+        self.resident_memory.set_or_omit(stats.resident_bytes);
+        self.virtual_memory.set_or_omit(stats.virtual_bytes);
+        self.virtual_memory_max.set_or_omit(stats.virtual_bytes_max);
+        self.open_fds.set_or_omit(stats.open_fds);
+        self.os_fd_used.set_or_omit(stats.open_fds);
+        self.max_fds.set_or_omit(stats.open_fds_max);
+        self.os_fd_limit.set_or_omit(stats.open_fds_max);
+        self.network_received_bytes.set_or_omit(stats.received_bytes);
+        self.network_sent_bytes.set_or_omit(stats.sent_bytes);
+    }
+
+    /// Returns the current values in the Prometheus text format, version 0.0.4.
+    pub(super) fn render(&self) -> String {
+        let mut text = TextEncoder::new()
+            .encode_to_string(&self.registry.gather())
+            .expect("the registry returned a metric without a name or without series");
+        use_go_notation_for_large_bounds(&mut text);
+        text
+    }
+}
+
+/// Rewrites bucket bounds of one million and above from `1048576` to `1.048576e+06`, as etcd writes them.
+///
+/// `le` is a label, so a different spelling would make it a different series in Prometheus 2. Only the lease
+/// TTL histogram has such bounds.
+fn use_go_notation_for_large_bounds(text: &mut String) {
+    for bound in LEASE_TTL.bounds().into_iter().filter(|bound| *bound >= 1e6) {
+        let plain = format!("{{le=\"{bound}\"}}");
+        if let Some(start) = text.find(&plain) {
+            let label = format!("{{le=\"{}e+06\"}}", bound / 1e6);
+            text.replace_range(start..start + plain.len(), &label);
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! A summary of the member's state for health checks and metrics.
+
+use engine::replica::Replica;
+use engine::request::AlarmKind;
+use engine::types::{Member, Revision};
+use net::service::Front;
+
+/// The state of the member at one moment.
+///
+/// The value is captured on demand, so keeping it current costs nothing per request. Its readers need no
+/// access to the replica. Counters are totals since the process started.
+#[derive(Clone, Debug)]
+pub(crate) struct ReplicaStatus {
+    pub cluster_id: u64,
+    /// All members, in ascending order of ID.
+    pub members: Vec<Member>,
+    /// The active alarms, each with the ID of the member that it applies to, in ascending order of ID.
+    pub alarms: Vec<(u64, AlarmKind)>,
+    pub has_leader: bool,
+    pub is_leader: bool,
+    pub is_learner: bool,
+    pub commit_index: u64,
+    pub applied_index: u64,
+    /// Writes that this member has accepted and not yet responded to.
+    pub proposals_pending: usize,
+    /// Accepted writes that were rejected later or timed out.
+    pub proposals_failed: u64,
+    /// Heartbeats that this member sent late as leader, counted once per follower.
+    pub heartbeats_late: u64,
+    /// Linearizable reads that waited unusually long for their read index.
+    pub read_indexes_slow: u64,
+    /// Linearizable reads that never received a read index.
+    pub read_indexes_failed: u64,
+    pub revision: Revision,
+    pub compact_revision: Revision,
+    pub auth_revision: u64,
+    /// Number of keys at the current revision.
+    pub keys: u64,
+    /// Total size of the keys and values of all puts.
+    pub put_bytes: u64,
+    /// Key versions that compaction has made obsolete.
+    pub compacted_keys: u64,
+    pub db_size_bytes: u64,
+    /// The database size without obsolete records.
+    pub db_size_in_use_bytes: u64,
+    /// The storage quota, or `None` if there is none.
+    pub quota_bytes: Option<i64>,
+    pub is_disk_full: bool,
+    /// `Defragment` calls that are waiting for space to be reclaimed.
+    pub defragments_in_flight: usize,
+    pub leases_granted: u64,
+    pub leases_revoked: u64,
+    pub leases_renewed: u64,
+    pub leases_expired: u64,
+}
+
+impl ReplicaStatus {
+    /// Captures the status of `replica` and of the replica thread's `dispatcher`.
+    pub fn capture(replica: &Replica, dispatcher: &Front, is_disk_full: bool) -> ReplicaStatus {
+        let (raft, store) = (replica.raft(), replica.store());
+        let (root, state) = store.published();
+        let (read_indexes_slow, read_indexes_failed) = replica.reads_late();
+        let leases = replica.lessor().stats();
+        ReplicaStatus {
+            cluster_id: replica.cluster(),
+            members: replica.roster().members().cloned().collect(),
+            alarms: store.alarms().collect(),
+            has_leader: raft.leader().is_some(),
+            is_leader: raft.is_leader(),
+            is_learner: replica.is_learner(),
+            commit_index: raft.commit_index().0,
+            applied_index: raft.applied_index().0,
+            proposals_pending: replica.pending(),
+            proposals_failed: replica.failed(),
+            heartbeats_late: replica.heartbeats_late(),
+            read_indexes_slow,
+            read_indexes_failed,
+            revision: state.revision,
+            compact_revision: state.compacted,
+            auth_revision: replica.auth().revision,
+            keys: root.live,
+            put_bytes: store.put_bytes(),
+            compacted_keys: store.reclaimed().tally().dead,
+            db_size_bytes: replica.db_size(),
+            db_size_in_use_bytes: replica.db_size_in_use(),
+            quota_bytes: Some(dispatcher.quota()).filter(|quota| *quota > 0),
+            is_disk_full,
+            defragments_in_flight: dispatcher.defragments(),
+            leases_granted: leases.granted,
+            leases_revoked: leases.revoked,
+            leases_renewed: leases.renewed,
+            leases_expired: leases.expired,
+        }
+    }
+}

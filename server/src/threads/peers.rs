@@ -1,0 +1,117 @@
+//! Connects the replica to the peer transport, in both directions.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use engine::replica::Replica;
+use engine::replica::message::Message;
+
+use crate::context::ThreadContext;
+use crate::transport::{PeerSink, Piggyback, Transport};
+
+/// The transport of the replica thread, which delivers messages directly to the replica.
+pub(super) type ReplicaTransport = Transport<ThreadContext<Replica>>;
+
+impl PeerSink for ThreadContext<Replica> {
+    fn on_message(&self, message: Message) {
+        // The replica rejects messages that are stale or misdirected. That is normal on a network.
+        let _ = self.state.borrow_mut().store.step(Instant::now(), message);
+        self.wake();
+    }
+
+    fn on_handshake(&self) {
+        self.wake();
+    }
+
+    fn on_connected(&self, member: u64) {
+        self.state.borrow_mut().store.on_connected(Instant::now(), member);
+    }
+
+    fn on_disconnected(&self, member: u64) {
+        self.state.borrow_mut().store.on_disconnected(member);
+    }
+
+    fn on_unreachable(&self, member: u64) {
+        self.state.borrow_mut().store.on_unreachable(member);
+    }
+
+    fn on_local_member_removed(&self) {
+        self.state.borrow_mut().store.on_told_removed();
+        self.wake();
+    }
+
+    fn is_member(&self, member: u64) -> bool {
+        self.state.borrow().store.roster().get(member).is_some()
+    }
+
+    fn is_removed(&self, member: u64) -> bool {
+        self.state.borrow().store.roster().is_removed(member)
+    }
+
+    fn needs_backpressure(&self) -> bool {
+        self.state.borrow().store.is_overfull()
+    }
+}
+
+/// Sends the replica's outgoing messages.
+///
+/// Messages that only announce a new commit index are *deferred*: they are sent after the responses to
+/// clients, or slightly later if [`Piggyback`] expects an append that can carry them.
+pub(super) struct PeerSender {
+    transport: Rc<ReplicaTransport>,
+    piggyback: RefCell<Piggyback>,
+}
+
+impl PeerSender {
+    pub fn new(transport: Rc<ReplicaTransport>) -> PeerSender {
+        PeerSender { transport, piggyback: RefCell::default() }
+    }
+
+    /// Sends the messages that `replica` has produced, except for those that can be deferred.
+    pub fn send_messages(&self, now: Instant, replica: &mut Replica) {
+        self.transport.update_peers(replica.roster(), replica.roster_changes());
+        let mut has_queued = false;
+        while let Some(message) = replica.poll_message() {
+            if let Some(message) = self.piggyback.borrow_mut().offer(now, message) {
+                has_queued = true;
+                self.queue(&message, replica);
+            }
+        }
+        if has_queued {
+            // The deferred messages go too: a follower that receives a read index must also learn that this
+            // index is committed.
+            self.flush_deferred(replica);
+        }
+    }
+
+    /// Records that entries were applied. `are_local` is whether this member's clients proposed all of them.
+    pub fn on_applied(&self, now: Instant, are_local: bool) {
+        self.piggyback.borrow_mut().on_applied(now, are_local);
+    }
+
+    /// Sends the deferred messages, unless they may wait longer.
+    pub fn flush_deferred_if_due(&self, now: Instant, replica: &mut Replica) {
+        if self.piggyback.borrow().remaining_delay(now).is_none() {
+            self.flush_deferred(replica);
+        }
+    }
+
+    /// Returns the time until the deferred messages must be sent, or `None` if there are none.
+    pub fn deferred_timeout(&self) -> Option<Duration> {
+        let piggyback = self.piggyback.borrow();
+        piggyback.is_holding().then(|| piggyback.remaining_delay(Instant::now()).unwrap_or_default())
+    }
+
+    /// Queues the deferred messages and writes everything that is queued to the sockets.
+    fn flush_deferred(&self, replica: &mut Replica) {
+        self.piggyback.borrow_mut().release().iter().for_each(|message| self.queue(message, replica));
+        self.transport.flush();
+    }
+
+    fn queue(&self, message: &Message, replica: &mut Replica) {
+        if !self.transport.send(message) && !message.is_urgent() {
+            replica.on_unreachable(message.to());
+        }
+    }
+}

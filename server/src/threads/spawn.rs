@@ -1,0 +1,68 @@
+//! Starts a frontend thread, together with the tasks that serve it on the replica thread.
+
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::replica::view::Outpost;
+
+use super::forward::{ForwardReceiver, replica_channel};
+use super::frontend::{FrontendDeps, FrontendThread};
+use super::replica::ReplicaThread;
+
+/// Delay between two checks of whether the frontend thread can be started.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Waits until the member may serve clients, then starts a frontend thread. Must run on the replica thread.
+/// Exits the process if the thread cannot be started.
+pub(crate) async fn spawn_frontend_when_ready(replica: Rc<ReplicaThread>, deps: FrontendDeps) {
+    let context = replica.context();
+    let view = loop {
+        if context.is_draining.get() {
+            // The request to drain has already been sent, so a thread started now would never receive it.
+            return;
+        }
+        if replica.readiness.may_serve_clients() {
+            let added = context.state.borrow_mut().store.add_outpost();
+            if let Some(view) = added.unwrap_or_else(|fatal| context.exit_fatal(&fatal)) {
+                break view;
+            }
+            // The replica is in the middle of applying an entry or loading data. It needs an iteration to
+            // finish.
+            context.wake();
+        }
+        context.runtime.sleep(READY_POLL_INTERVAL).await;
+    };
+    if let Err(error) = spawn_frontend(&replica, view, deps) {
+        context.log.fatal("cannot start a frontend thread", &[("error", &error)]);
+    }
+}
+
+fn spawn_frontend(replica: &ReplicaThread, view: Outpost, deps: FrontendDeps) -> io::Result<()> {
+    let signals = replica.frontends.add();
+    let (handle, ForwardReceiver { wake, mut forwarded }) = replica_channel();
+    let (runtime, log) = (deps.settings.runtime, deps.settings.log.clone());
+    std::thread::Builder::new().name("front".into()).spawn(move || {
+        if let Err(error) = runtime.run_frontend(FrontendThread::serve(deps, view, signals, handle)) {
+            log.fatal("cannot start the executor of a frontend thread", &[("error", &error)]);
+        }
+    })?;
+    let context = Rc::clone(replica.context());
+    runtime.spawn_local(async move {
+        loop {
+            wake.notified().await;
+            context.wake();
+        }
+    });
+    let handler = Rc::clone(&replica.handler);
+    runtime.spawn_local(async move {
+        while let Some(item) = forwarded.recv().await {
+            let handler = Rc::clone(&handler);
+            runtime.spawn_local(async move {
+                // An error affects only this connection, and the frontend thread sees it on its own end.
+                let _ = handler.serve_forwarded(item).await;
+            });
+        }
+    });
+    Ok(())
+}

@@ -1,0 +1,40 @@
+//! This member's identity in the peer handshake.
+
+use std::cell::RefCell;
+
+use net::peer::{Hello, Lane, Refusal};
+
+use crate::version;
+
+/// The cluster ID, member ID and peer URLs that this member presents to other members.
+pub(super) struct LocalPeer {
+    pub cluster_id: u64,
+    pub member_id: u64,
+    pub peer_urls: RefCell<Vec<String>>,
+}
+
+impl LocalPeer {
+    /// Returns the first message of a connection to member `to`.
+    pub fn hello(&self, to: u64, lane: Lane) -> Hello {
+        Hello {
+            cluster: self.cluster_id,
+            from: self.member_id,
+            to,
+            lane,
+            version: version::ETCD.to_owned(),
+            features: 0,
+            peer_urls: self.peer_urls.borrow().clone(),
+        }
+    }
+
+    /// Checks that `hello` is addressed to this member and comes from another member of the same cluster.
+    pub fn validate_hello(&self, hello: &Hello) -> Result<(), Refusal> {
+        if hello.cluster != self.cluster_id {
+            return Err(Refusal::Cluster { theirs: self.cluster_id });
+        }
+        if hello.to != self.member_id || hello.from == self.member_id {
+            return Err(Refusal::Member { theirs: self.member_id });
+        }
+        Ok(())
+    }
+}
