@@ -23,7 +23,7 @@ const LAYERS: [Layer; 6] = [
 
 /// The drivers: short loops that own the executor, sockets, files and the clock, and feed the cores. No wall stands
 /// in them. A new one is added here on purpose.
-const DRIVERS: [&str; 19] = [
+const DRIVERS: [&str; 11] = [
     "engine/src/disk/dma.rs",
     "engine/src/disk/file.rs",
     "engine/src/disk/peek.rs",
@@ -31,18 +31,10 @@ const DRIVERS: [&str; 19] = [
     "engine/src/disk/zeroes.rs",
     "net/src/listen.rs",
     "net/src/dial.rs",
-    "bin/src/runtime/ring.rs",
-    "bin/src/runtime/portable.rs",
-    "bin/src/runtime/stream.rs",
-    "bin/src/node.rs",
-    "bin/src/conn.rs",
-    "bin/src/mesh/link.rs",
-    "bin/src/mesh/door.rs",
-    "bin/src/server.rs",
-    "bin/src/wake.rs",
-    "bin/src/pulse.rs",
-    "bin/src/http.rs",
-    "bin/src/bootstrap/kv.rs",
+    "server/src/runtime/uring.rs",
+    "server/src/runtime/epoll.rs",
+    "server/src/runtime/stream.rs",
+    "server/src/bootstrap/kv.rs",
 ];
 
 /// Something that a folder may not name.

@@ -1,5 +1,6 @@
 //! The house rules that a machine can check. Each message says what to do about it.
 
+mod cycles;
 mod layers;
 mod text;
 
@@ -45,14 +46,16 @@ pub fn run() -> bool {
     collect(&root(), &mut paths);
     paths.sort();
     let mut findings = Vec::new();
-    let mut count = 0;
+    let mut files = Vec::new();
     for path in paths {
         let Ok(text) = fs::read_to_string(root().join(&path)) else { continue };
         let file = File { path, text };
         findings.extend(text::check(&file));
         findings.extend(layers::check(&file));
-        count += 1;
+        files.push(file);
     }
+    findings.extend(cycles::check(&files));
+    let count = files.len();
     for Finding { path, line, message } in &findings {
         println!("{path}:{line}: {message}");
     }
