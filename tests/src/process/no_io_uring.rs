@@ -27,7 +27,7 @@ const REFUSALS: [(&str, &str); 2] =
     [("io_uring", "seccomp profile: allow io_uring_setup"), ("memlock", "(ulimit -l, LimitMEMLOCK=")];
 
 /// The beginning of the fallback warning.
-const WARNING: &str = "io_uring cannot be used; the portable driver takes its place";
+const WARNING: &str = "io_uring is not available; falling back to the epoll backend";
 /// The files that the warning must refer the operator to.
 const CURES: [&str; 3] =
     ["tuning/host/seccomp.json", "tuning/host/kontiki.service", "docs/internals/io-backends.md"];

@@ -25,7 +25,7 @@ const LAYERS: [Layer; 9] = [
 
 /// The modules that perform I/O on behalf of the state machines. [`BOUNDARIES`] does not apply to them, so keep
 /// this list short.
-const IO_MODULES: [&str; 19] = [
+const IO_MODULES: [&str; 10] = [
     "engine/src/disk/dma.rs",
     "engine/src/disk/file.rs",
     "engine/src/disk/nowait.rs",
@@ -33,18 +33,9 @@ const IO_MODULES: [&str; 19] = [
     "engine/src/disk/zeroes.rs",
     "net/src/listen.rs",
     "net/src/dial.rs",
-    "bin/src/runtime/ring.rs",
-    "bin/src/runtime/portable.rs",
-    "bin/src/runtime/stream.rs",
-    "bin/src/node.rs",
-    "bin/src/conn.rs",
-    "bin/src/mesh/link.rs",
-    "bin/src/mesh/door.rs",
-    "bin/src/server.rs",
-    "bin/src/wake.rs",
-    "bin/src/pulse.rs",
-    "bin/src/http.rs",
-    "bin/src/bootstrap/kv.rs",
+    "server/src/runtime/uring.rs",
+    "server/src/runtime/epoll.rs",
+    "server/src/runtime/stream.rs",
 ];
 
 /// A set of names that the code in some directories must not use.

@@ -3,6 +3,7 @@
 //! This module walks the files and prints the findings. Each submodule implements one group of rules, and
 //! each finding says how to fix the problem.
 
+mod cycles;
 mod layers;
 mod text;
 mod vocabulary;
@@ -49,15 +50,17 @@ pub fn run() -> bool {
     collect(&root(), &mut paths);
     paths.sort();
     let mut findings = Vec::new();
-    let mut count = 0;
+    let mut files = Vec::new();
     for path in paths {
         let Ok(text) = fs::read_to_string(root().join(&path)) else { continue };
         let file = File { path, text };
         findings.extend(text::check(&file));
         findings.extend(vocabulary::check(&file));
         findings.extend(layers::check(&file));
-        count += 1;
+        files.push(file);
     }
+    findings.extend(cycles::check(&files));
+    let count = files.len();
     for Finding { path, line, message } in &findings {
         println!("{path}:{line}: {message}");
     }

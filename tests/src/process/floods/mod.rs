@@ -33,7 +33,7 @@ const IDLE_CONNECTIONS: usize = 71;
 /// The maximum memory growth under any one flood. A single connection may use up to 64 MiB.
 const GROWTH_BYTES_MAX: u64 = 128 << 20;
 /// The message that the server logs when a client exceeds a limit.
-const COMPLAINT: &str = "turned a client away";
+const COMPLAINT: &str = "rejected a client";
 /// The minimum interval between log messages about the same limit.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
 
