@@ -1,42 +1,46 @@
-//! `kontiki`: started with etcd's flags, the server.
+//! The `kontiki` program. It runs a subcommand if the first argument is not a flag, and otherwise starts
+//! the server with etcd's flags.
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
-use server::config::flags::Start;
-use server::config::{self, Loaded};
+use server::config::flags::Invocation;
+use server::config::{self, HostInfo, Loaded};
 use server::telemetry::logging::Logger;
 use server::{bootstrap, lifecycle};
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> =
-        std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
-    let (program, arguments) = arguments.split_first().map_or(("kontiki", &[][..]), |(p, a)| (p.as_str(), a));
-    if let Some((tool, arguments)) = arguments.split_first() {
-        match tool.as_str() {
-            "utl" => return cli::utl::run(arguments),
-            "tune" => return cli::tune::run(arguments),
-            "bench" => return cli::bench::run(arguments),
-            _ => {}
-        }
+    let args: Vec<OsString> = std::env::args_os().collect();
+    match args.get(1) {
+        Some(first) if !first.as_encoded_bytes().starts_with(b"-") => cli::run(args),
+        _ => run_server(args),
     }
-    let environment: Vec<(String, String)> = std::env::vars_os()
-        .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
-        .collect();
-    let start = Start { program, args: arguments, env: &environment, read_file: &|path| std::fs::read(path) };
-    let host = config::Host { default_address: bootstrap::addresses::default_address() };
-    match config::load(&start, &host) {
-        Loaded::Answer(answer) => answer.print(),
-        Loaded::Failed(failure, options) => match Logger::open(&options) {
-            Ok(log) => {
-                failure.log(&log);
-                log.flush();
-                ExitCode::FAILURE
-            }
-            Err(error) => {
-                eprintln!("{error}");
-                ExitCode::FAILURE
-            }
-        },
+}
+
+fn run_server(args: Vec<OsString>) -> ExitCode {
+    let lossy = |text: OsString| text.to_string_lossy().into_owned();
+    let args: Vec<String> = args.into_iter().map(lossy).collect();
+    let env: Vec<_> = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value))).collect();
+    let invocation = Invocation {
+        program: args.first().map_or("kontiki", String::as_str),
+        args: args.get(1..).unwrap_or_default(),
+        env: &env,
+        read_file: &|path| std::fs::read(path),
+    };
+    let host = HostInfo { default_address: bootstrap::default_address() };
+    match config::load(&invocation, &host) {
         Loaded::Serve(config) => lifecycle::run(*config),
+        Loaded::Help => cli::run(["kontiki", "--help"]),
+        Loaded::EarlyExit(exit) => exit.print(),
+        Loaded::Failed(error, log_options) => {
+            match Logger::open(&log_options) {
+                Ok(log) => {
+                    error.log(&log);
+                    log.flush();
+                }
+                Err(log_error) => eprintln!("{log_error}"),
+            }
+            ExitCode::FAILURE
+        }
     }
 }

@@ -72,8 +72,8 @@ impl Server {
 #[test]
 fn clients_on_other_cores_are_served_like_all() {
     let mut server = Server::start();
-    assert!(server.bench("put").contains("requests a second"));
-    assert!(server.bench("get").contains("requests a second"));
+    assert!(server.bench("put").contains("requests per second"));
+    assert!(server.bench("get").contains("requests per second"));
     assert!(
         server.page("/health").ends_with(r#"{"health":"true","reason":""}"#),
         "{}",

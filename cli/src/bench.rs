@@ -1,212 +1,224 @@
-//! `kontiki bench`: how fast a server of etcd's API answers, any of them, and how long it takes at a rate that does not wait
-//! for it.
+//! `kontiki bench`: measures the throughput and latency of any server that implements etcd's API.
+//!
+//! The requests are sent by the `load` crate. By default the load is closed-loop: each client sends its next
+//! request as soon as it has a response. With `--rate` it is open-loop, and latency is measured from the time
+//! at which a request was due, so that a stall of the server is not hidden (coordinated omission).
 
 use std::fs;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::ToSocketAddrs;
 use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use clap::builder::RangedU64ValueParser;
+use clap::{Args, ValueEnum};
 use load::{Method, Pace, Plan, Summary, Target, VALUE_LEN_MAX, Workload, call, run_watched};
 
-const USAGE: &str = "\
-Usage:
-  kontiki bench put|txn|get|get-serializable [flags]
-      Asks a server for random keys, below kontiki-bench/, and deletes them in the end.
-      --endpoint HOST:PORT   the server (127.0.0.1:2379)
-      --rate N               requests a second, whatever the server does: latency counts from when a request was due, so
-                             that no stall is left out; without it, all clients ask again as soon as they are answered
-      --connections N        connections (10)
-      --clients N            clients of each (10)
-      --seconds N            for how long (10)
-      --keys N               how many keys there are (100000)
-      --value-size N         bytes of a value, up to 65000 (256)
-      --cacert FILE          speak TLS, and trust whom this names
-      --cert FILE --key FILE what to show for it
-";
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  kontiki bench put
+  kontiki bench get --endpoint 10.0.0.1:2379 --rate 5000 --seconds 30";
 
-/// All keys begin with this.
-const PREFIX: &str = "kontiki-bench/";
-/// What is told of latencies.
+/// The prefix of all keys that the benchmark writes.
+const KEY_PREFIX: &str = "kontiki-bench/";
+
+/// The latency quantiles in the report, with their labels.
 const QUANTILES: [(&str, f64); 6] =
     [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999), ("max", 1.0)];
 
-/// What the command line asks for.
-struct Wanted {
-    method: Method,
+#[derive(Debug, Args)]
+pub(crate) struct BenchArgs {
+    /// Type of request to measure
+    request: RequestType,
+
+    /// Address of the server
+    #[arg(long, alias = "endpoints", value_name = "HOST:PORT", default_value = "127.0.0.1:2379")]
     endpoint: String,
-    rate: Option<f64>,
+
+    /// Send this many requests per second, whether or not the server keeps up.
+    ///
+    /// Latency is then measured from the time at which each request was due. Without this
+    /// flag, each client sends its next request as soon as it has a response.
+    #[arg(long, verbatim_doc_comment, value_name = "N", value_parser = positive::<u64>())]
+    rate: Option<u64>,
+
+    /// Number of connections
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = positive::<usize>())]
     connections: usize,
+
+    /// Number of concurrent clients on each connection
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = positive::<usize>())]
     clients: usize,
+
+    /// Duration of the measurement, in seconds
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = positive::<u64>())]
     seconds: u64,
+
+    /// Number of keys
+    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = positive::<u64>())]
     keys: u64,
-    value_len: usize,
-    authorities: Option<String>,
-    certificate: Option<(String, String)>,
+
+    /// Size of each value in bytes, at most 65000
+    #[arg(long, value_name = "BYTES", default_value_t = 256)]
+    #[arg(value_parser = positive::<usize>().range(1..=VALUE_LEN_MAX as u64))]
+    value_size: usize,
+
+    /// Connect with TLS, and verify the server with the CA certificates in this file
+    #[arg(long, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+
+    /// Client certificate to present when connecting with TLS
+    #[arg(long, value_name = "FILE", requires = "key")]
+    cert: Option<PathBuf>,
+
+    /// Private key for the client certificate
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
 }
 
-/// Runs the tool with the arguments behind `bench`.
-pub fn run(arguments: &[String]) -> ExitCode {
-    let wanted = match parse(arguments) {
-        Ok(wanted) => wanted,
-        Err(error) => {
-            eprint!("{error}\n{USAGE}");
-            return ExitCode::from(2);
-        }
-    };
-    match measure(&wanted) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("{}: {error}", wanted.endpoint);
-            ExitCode::FAILURE
-        }
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum RequestType {
+    /// Write one key
+    Put,
+    /// Write one key in a transaction that first checks that the key exists
+    Txn,
+    /// Read one key with a linearizable read
+    Get,
+    /// Read one key with a serializable read, which may return stale data
+    GetSerializable,
+}
+
+fn positive<T: TryFrom<u64>>() -> RangedU64ValueParser<T> {
+    RangedU64ValueParser::new().range(1..)
+}
+
+impl BenchArgs {
+    /// Returns `--endpoint` as `host:port`. A URL scheme is accepted and ignored.
+    fn address(&self) -> &str {
+        self.endpoint.trim_start_matches("https://").trim_start_matches("http://")
     }
 }
 
-fn parse(arguments: &[String]) -> Result<Wanted, String> {
-    let (method, flags) = arguments.split_first().ok_or("what is to be measured?")?;
-    let method = match method.as_str() {
-        "put" => Method::Put,
-        "txn" => Method::Txn,
-        "get" => Method::Get,
-        "get-serializable" => Method::SerializableGet,
-        other => return Err(format!("{other} is not put, txn, get or get-serializable")),
-    };
-    let mut wanted = Wanted {
-        method,
-        endpoint: "127.0.0.1:2379".to_owned(),
-        rate: None,
-        connections: 10,
-        clients: 10,
-        seconds: 10,
-        keys: 100_000,
-        value_len: 256,
-        authorities: None,
-        certificate: None,
-    };
-    let (mut certificate, mut key) = (None, None);
-    let mut flags = flags.iter();
-    while let Some(flag) = flags.next() {
-        // Both --flag=value and --flag value, as etcdctl takes them.
-        let (name, value) = match flag.split_once('=') {
-            Some((name, value)) => (name, value.to_owned()),
-            None => (flag.as_str(), flags.next().ok_or_else(|| format!("{flag} needs a value"))?.clone()),
-        };
-        let count = || match value.parse::<u64>() {
-            Ok(count) if count > 0 => Ok(count),
-            _ => Err(format!("{name}: {value} is no number above 0")),
-        };
-        match name {
-            "--endpoint" | "--endpoints" => {
-                value
-                    .trim_start_matches("https://")
-                    .trim_start_matches("http://")
-                    .clone_into(&mut wanted.endpoint);
-            }
-            "--rate" => wanted.rate = Some(count()? as f64),
-            "--connections" => wanted.connections = count()? as usize,
-            "--clients" => wanted.clients = count()? as usize,
-            "--seconds" => wanted.seconds = count()?,
-            "--keys" => wanted.keys = count()?,
-            "--value-size" if count()? > VALUE_LEN_MAX as u64 => {
-                return Err(format!("{name}: at most {VALUE_LEN_MAX}"));
-            }
-            "--value-size" => wanted.value_len = count()? as usize,
-            "--cacert" => wanted.authorities = Some(value),
-            "--cert" => certificate = Some(value),
-            "--key" => key = Some(value),
-            _ => return Err(format!("unknown flag {name}")),
-        }
-    }
-    wanted.certificate = match (certificate, key) {
-        (Some(certificate), Some(key)) => Some((certificate, key)),
-        (None, None) => None,
-        _ => return Err("--cert and --key go together".to_owned()),
-    };
-    Ok(wanted)
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BenchError {
+    #[error("cannot resolve the endpoint {0}: {1}; give it as HOST:PORT")]
+    Resolve(String, io::Error),
+    #[error("cannot read {0}: {1}")]
+    ReadFile(PathBuf, io::Error),
+    #[error("cannot set up TLS: {0}")]
+    Tls(String),
+    #[error("the benchmark against {0} failed: {1}")]
+    Connection(String, io::Error),
+    #[error("{count} requests failed; the first error was: {first}")]
+    RequestsFailed { count: u64, first: String },
+    #[error("the server could not sustain the requested rate")]
+    RateNotSustained,
 }
 
-/// False if some requests failed.
-fn measure(wanted: &Wanted) -> io::Result<bool> {
-    let target = target(wanted)?;
-    let keys = wanted.keys;
-    let workload = Workload { method: Method::Put, prefix: PREFIX, keys, value_len: wanted.value_len };
-    let filling = Plan {
+pub(crate) fn run(args: &BenchArgs) -> Result<ExitCode, BenchError> {
+    let summary = measure(args, &target(args)?)
+        .map_err(|error| BenchError::Connection(args.address().into(), error))?;
+    match summary.failure {
+        Some(first) => Err(BenchError::RequestsFailed { count: summary.failures, first }),
+        None if !summary.kept_up => Err(BenchError::RateNotSustained),
+        None => Ok(ExitCode::SUCCESS),
+    }
+}
+
+/// Writes the keys, runs the measurement and deletes the keys. Returns the summary of the measurement, or
+/// that of the initial writes if one of them failed, in which case the measurement is skipped.
+fn measure(args: &BenchArgs, target: &Target) -> io::Result<Summary> {
+    let keys = args.keys;
+    let workload = Workload { method: Method::Put, prefix: KEY_PREFIX, keys, value_len: args.value_size };
+    let preload = Plan {
         workload,
-        connections: wanted.connections,
-        pace: Pace::Closed { streams: wanted.clients },
+        connections: args.connections,
+        pace: Pace::Closed { streams: args.clients },
         duration: Duration::from_secs(3600),
         requests: Some(keys),
         seed: 0,
     };
-    let mut filled = carry_out("filling", &target, &filling)?;
-    if filled.failures == 0 {
+    let mut summary = run_with_progress("Writing the keys", target, &preload)?;
+    if summary.failures == 0 {
+        let method = match args.request {
+            RequestType::Put => Method::Put,
+            RequestType::Txn => Method::Txn,
+            RequestType::Get => Method::Get,
+            RequestType::GetSerializable => Method::SerializableGet,
+        };
         let plan = Plan {
-            workload: Workload { method: wanted.method, ..workload },
-            pace: wanted.rate.map_or(filling.pace, |rate| Pace::Open { rate }),
-            duration: Duration::from_secs(wanted.seconds),
+            workload: Workload { method, ..workload },
+            pace: args.rate.map_or(preload.pace, |rate| Pace::Open { rate: rate as f64 }),
+            duration: Duration::from_secs(args.seconds),
             requests: None,
             seed: 1,
-            ..filling
+            ..preload
         };
-        filled = carry_out("measuring", &target, &plan)?;
-        print!("{}", report(&filled));
+        summary = run_with_progress("Measuring", target, &plan)?;
+        print!("{}", report(&summary));
     }
-    eprintln!("deleting the keys");
-    (0..=u8::MAX).try_for_each(|group| delete(&target, group))?;
-    match &filled.failure {
-        Some(failure) => eprintln!("{} requests failed, the first with: {failure}", filled.failures),
-        None if !filled.kept_up => eprintln!("the server does not keep up with this rate"),
-        None => return Ok(true),
-    }
-    Ok(false)
+    eprintln!("Deleting the keys under {KEY_PREFIX}");
+    (0..=u8::MAX).try_for_each(|group| delete_group(target, group))?;
+    Ok(summary)
 }
 
-fn target(wanted: &Wanted) -> io::Result<Target> {
-    let no_address = || io::Error::other("it has no address; say HOST:PORT");
-    let address: SocketAddr = wanted.endpoint.to_socket_addrs()?.next().ok_or_else(no_address)?;
-    // An IPv6 address stands in brackets.
-    let host = wanted.endpoint.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
-    let Some(authorities) = &wanted.authorities else { return Ok(address.into()) };
-    let read = |file: &str| fs::read(file).map_err(|error| io::Error::other(format!("{file}: {error}")));
-    let shown = match &wanted.certificate {
-        Some((certificate, key)) => Some((read(certificate)?, read(key)?)),
-        None => None,
+/// Resolves the endpoint and loads the TLS files, if any.
+fn target(args: &BenchArgs) -> Result<Target, BenchError> {
+    let address = args
+        .address()
+        .to_socket_addrs()
+        .and_then(|mut addresses| addresses.next().ok_or_else(|| io::Error::other("it has no IP address")))
+        .map_err(|error| BenchError::Resolve(args.address().into(), error))?;
+    let Some(ca_file) = &args.cacert else { return Ok(address.into()) };
+    // An IPv6 address is enclosed in brackets, which are not part of the TLS server name.
+    let host = args.address().rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
+    let read = |file: &Path| fs::read(file).map_err(|error| BenchError::ReadFile(file.to_owned(), error));
+    let client_cert = match (&args.cert, &args.key) {
+        (Some(cert), Some(key)) => Some((read(cert)?, read(key)?)),
+        _ => None,
     };
-    Target::from(address).secure(host, &read(authorities)?, shown).map_err(io::Error::other)
+    Target::from(address)
+        .secure(host, &read(ca_file)?, client_cert)
+        .map_err(|error| BenchError::Tls(error.to_string()))
 }
 
-/// Runs it, and says every second how far it is.
-fn carry_out(name: &str, target: &Target, plan: &Plan) -> io::Result<Summary> {
-    let (mut told, mut told_at) = (0, Instant::now());
-    run_watched(target, plan, &mut |answered| {
-        let since = told_at.elapsed();
-        if since >= Duration::from_secs(1) {
-            eprintln!("{name}: {:.0} requests a second", (answered - told) as f64 / since.as_secs_f64());
-            (told, told_at) = (answered, Instant::now());
+/// Runs `plan`, and prints the current throughput to standard error once a second.
+fn run_with_progress(phase: &str, target: &Target, plan: &Plan) -> io::Result<Summary> {
+    let (mut reported, mut reported_at) = (0, Instant::now());
+    run_watched(target, plan, &mut |completed| {
+        let elapsed = reported_at.elapsed();
+        if elapsed >= Duration::from_secs(1) {
+            let rate = (completed - reported) as f64 / elapsed.as_secs_f64();
+            eprintln!("{phase}: {rate:.0} requests per second");
+            (reported, reported_at) = (completed, Instant::now());
         }
         ControlFlow::Continue(())
     })
 }
 
 fn report(summary: &Summary) -> String {
-    let mut text = format!("{:.0} requests a second, {} in all\n", summary.rate(), summary.operations);
-    for (name, quantile) in QUANTILES {
-        text += &format!("{name:7} {:10.3} ms\n", summary.latencies.quantile(quantile).as_secs_f64() * 1e3);
+    let (rate, total) = (summary.rate(), summary.operations);
+    let mut text =
+        format!("Throughput: {rate:.0} requests per second ({total} requests in total)\nLatency:\n");
+    for (label, quantile) in QUANTILES {
+        text +=
+            &format!("  {label:7} {:10.3} ms\n", summary.latencies.quantile(quantile).as_secs_f64() * 1e3);
     }
     text
 }
 
-/// Deletes the keys whose first two digits are those of `group`: few enough that nobody waits for it.
-fn delete(target: &Target, group: u8) -> io::Result<()> {
-    let first = format!("{PREFIX}{group:02x}");
-    // `g` is behind all digits.
-    let end = format!("{first}g");
+/// Deletes the keys whose first two hexadecimal digits after the prefix equal `group`. Deleting in 256 groups
+/// keeps each request small enough not to delay other clients.
+fn delete_group(target: &Target, group: u8) -> io::Result<()> {
+    let start = format!("{KEY_PREFIX}{group:02x}");
+    // `g` sorts after every hexadecimal digit.
+    let end = format!("{start}g");
+    // Encode a `DeleteRangeRequest`. The tags are those of its fields `key` and `range_end`.
     let mut message = Vec::new();
-    for (field, key) in [(0x0a, first), (0x12, end)] {
-        message.extend([field, key.len() as u8]);
+    for (tag, key) in [(0x0a, start), (0x12, end)] {
+        message.extend([tag, key.len() as u8]);
         message.extend_from_slice(key.as_bytes());
     }
     call(target, "/etcdserverpb.KV/DeleteRange", &message)
@@ -214,26 +226,29 @@ fn delete(target: &Target, group: u8) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::Command;
+    use crate::tests::parse_line;
 
-    fn parsed(line: &str) -> Result<Wanted, String> {
-        parse(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
+    #[test]
+    fn flag_values_follow_an_equals_sign_or_a_space() {
+        let line = "bench put --rate=500 --connections 3 --endpoints http://[::1]:2379";
+        let Command::Bench(args) = parse_line(line).unwrap() else { panic!("{line}") };
+        assert_eq!((args.rate, args.connections, args.address()), (Some(500), 3, "[::1]:2379"));
     }
 
     #[test]
-    fn flags_are_taken_in_both_forms() {
-        let wanted = parsed("put --rate=500 --connections 3 --endpoints http://[::1]:2379").unwrap();
-        assert_eq!((wanted.rate, wanted.connections, &*wanted.endpoint), (Some(500.0), 3, "[::1]:2379"));
-        for wrong in [
+    fn invalid_arguments_are_rejected() {
+        for args in [
             "",
             "delete",
             "put --rate",
             "put --rate 0",
             "put --value-size 70000",
             "get --cert x",
+            "get --key x",
             "get --fast yes",
         ] {
-            assert!(parsed(wrong).is_err(), "{wrong}");
+            assert!(parse_line(&format!("bench {args}")).is_err(), "{args}");
         }
     }
 }

@@ -1,62 +1,78 @@
-//! `kontiki tune`: what a host and its disk are good for, before a server runs there.
+//! `kontiki tune`: checks of a host and its disk, to run before a server is deployed there.
+//!
+//! The checks and their reports come from the `tuning` crate.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Subcommand;
 use tuning::check;
 use tuning::disk::{self, Grade};
 
-const USAGE: &str = "\
-Usage:
-  kontiki tune check DIR
-      Lists what on this host costs latency for a server whose data lie in DIR, and the cure. Ends with 1 if there is
-      anything.
-  kontiki tune disk DIR
-      Writes to DIR for ten seconds as the log does, and says whether the disk is good enough for a cluster. Ends with 1 if
-      it is not.
-";
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  kontiki tune check /var/lib/kontiki
+  kontiki tune disk /var/lib/kontiki";
 
-/// How long the disk is written to.
-const DISK_TIME: Duration = Duration::from_secs(10);
+/// How long `tune disk` writes to the disk. The help text states this value.
+const DISK_TEST_DURATION: Duration = Duration::from_secs(10);
 
-/// Runs the tool with the arguments behind `tune`.
-pub fn run(arguments: &[String]) -> ExitCode {
-    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let is_well = match arguments[..] {
-        ["check", dir] => Ok(check(Path::new(dir))),
-        ["disk", dir] => time_disk(Path::new(dir)),
-        _ => {
-            eprint!("{USAGE}");
-            return ExitCode::from(2);
-        }
-    };
-    match is_well {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("{error}");
-            ExitCode::FAILURE
-        }
-    }
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List the settings of this host that increase latency, and how to fix each.
+    ///
+    /// The command changes no settings. The exit status is 1 if it finds a problem.
+    #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki tune check /var/lib/kontiki")]
+    Check {
+        /// Directory in which the server will store its data
+        dir: PathBuf,
+    },
+
+    /// Measure whether a disk is fast enough for a cluster member.
+    ///
+    /// The command writes to the disk for 10 seconds in the same way as the write-ahead log, and
+    /// reports the latency. The exit status is 1 if the disk is too slow.
+    #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki tune disk /var/lib/kontiki")]
+    Disk {
+        /// Directory on the disk to measure
+        dir: PathBuf,
+    },
 }
 
-fn check(dir: &Path) -> bool {
+/// A failure to write to the directory that `tune disk` was given.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot measure the disk of {dir}: {error}; use a writable directory on a local disk")]
+pub(crate) struct MeasureError {
+    dir: PathBuf,
+    error: io::Error,
+}
+
+pub(crate) fn run(command: Command) -> Result<ExitCode, MeasureError> {
+    let passed = match command {
+        Command::Check { dir } => check_host(&dir),
+        Command::Disk { dir } => measure_disk(dir)?,
+    };
+    Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Prints the problems of this host, and returns true if there are none.
+fn check_host(dir: &Path) -> bool {
     let findings = check::findings(dir);
     findings.iter().for_each(|finding| print!("{finding}"));
     match findings.len() {
-        0 => println!("nothing found that costs latency; `kontiki tune disk` times the disk"),
-        1 => println!("1 thing costs latency"),
-        count => println!("{count} things cost latency"),
+        0 => println!("Found no problems. To measure the disk, run `kontiki tune disk {}`.", dir.display()),
+        1 => println!("Found 1 problem that increases latency."),
+        count => println!("Found {count} problems that increase latency."),
     }
     findings.is_empty()
 }
 
-fn time_disk(dir: &Path) -> Result<bool, String> {
-    println!("writing to {} for {} s", dir.display(), DISK_TIME.as_secs());
-    let report = disk::measure(dir, DISK_TIME).map_err(|error| {
-        format!("{} cannot be timed: {error}; name a directory on a local disk", dir.display())
-    })?;
+/// Prints the write latency of the disk under `dir`, and returns true if the disk is fast enough.
+fn measure_disk(dir: PathBuf) -> Result<bool, MeasureError> {
+    println!("Measuring write latency in {} for {} seconds...", dir.display(), DISK_TEST_DURATION.as_secs());
+    let report = disk::measure(&dir, DISK_TEST_DURATION).map_err(|error| MeasureError { dir, error })?;
     print!("{report}");
     Ok(report.grade() != Grade::Poor)
 }

@@ -1,18 +1,19 @@
-//! Which etcd we stand in for, and which version of ours does it.
+//! Version numbers: the etcd release that Kontiki is compatible with, and Kontiki's own release.
 //!
-//! Clients gate features on the etcd version (`/version`, `Status`, the first line of `--version`), so that
-//! one is the reference's; ours stands in a line and a metric of its own.
+//! Clients enable features according to the etcd version, so `/version`, the `Status` RPC and the first line
+//! of `--version` all report the etcd release. Kontiki's version has its own line in `--version` and its own
+//! metric.
 
-/// The etcd release this server stands in for.
+/// The etcd release that this server is compatible with.
 pub const ETCD: &str = "3.6.16";
 
-/// The cluster version of that release.
+/// The cluster version that corresponds to [`ETCD`].
 pub const CLUSTER: &str = "3.6.0";
 
-/// Our own release.
+/// The release of Kontiki.
 pub const KONTIKI: &str = env!("CARGO_PKG_VERSION");
 
-/// The four lines of `--version`; tools read the first.
+/// Returns the four lines that `--version` prints. Tools parse the first line, which has etcd's format.
 pub fn text() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",

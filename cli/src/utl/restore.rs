@@ -1,212 +1,242 @@
-//! `kontiki utl snapshot restore`: what `etcdutl snapshot restore` does, into a data directory of ours.
+//! `kontiki utl snapshot restore`: the equivalent of `etcdutl snapshot restore` for a Kontiki data directory.
 //!
-//! Flags and sentences are etcd's. Those that say who the member is are the server's own, and are read and checked by it.
+//! The flags are those of `etcdutl`. The ones that describe the new member are also server flags, so they
+//! are passed to the server's parser and get the same defaults and checks as on a first start.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::time::Instant;
+use std::path::PathBuf;
 
+use clap::{ArgAction, Args, value_parser};
+use engine::disk::DiskError;
 use engine::disk::file::FileDisk;
-use engine::snapshot::bbolt::read::Database;
+use engine::snapshot::bbolt::read::{self, Database};
 use engine::snapshot::bbolt::restore::{self, Founding};
 use engine::wal;
+use server::bootstrap;
+use server::config::flags::{Failure, Invocation};
+use server::config::{self, Config, HostInfo, Loaded};
+use server::datadir::{DataDir, DataDirError};
 
-use server::bootstrap::addresses::{LOOK_UP_MAX, resolve_by_system};
-use server::bootstrap::{self, Outside};
-use server::config::flags::Start;
-use server::config::{self, Config, Host, Loaded};
-use server::datadir::{DataDir, Identity};
-use server::telemetry::logging::{Logger, Options};
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  Restore a single-member cluster:
+    kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki
 
-/// How it is called.
-pub const USAGE: &str = "\
-  kontiki utl snapshot restore FILE [--data-dir DIR] [--wal-dir DIR] [--name NAME] [--initial-cluster MEMBERS]
-      [--initial-cluster-token TOKEN] [--initial-advertise-peer-urls URLS] [--skip-hash-check]
-      [--bump-revision N --mark-compacted]
-      Makes the data directory DIR out of a snapshot of etcd or Kontiki, for a member of a new cluster. The flags are
-      those of etcdutl; each member restores the same file. --skip-hash-check takes a copy of etcd's member/snap/db.
-";
+  Restore the first of three members:
+    kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki --name m1 \\
+      --initial-advertise-peer-urls http://10.0.0.1:2380 \\
+      --initial-cluster m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380";
 
-/// Flags that the server has as well.
-const FOUNDING: [&str; 6] = [
-    "name",
-    "data-dir",
-    "wal-dir",
-    "initial-cluster",
-    "initial-cluster-token",
-    "initial-advertise-peer-urls",
-];
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    /// Snapshot file, as written by "etcdctl snapshot save"
+    file: PathBuf,
 
-/// What was asked for.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Order {
-    file: String,
+    /// Data directory to create, which must be empty or absent (default: NAME.etcd)
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
+
+    /// Separate directory to create for the write-ahead log, which must not exist
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<String>,
+
+    /// Name of the restored member (default: default)
+    #[arg(long)]
+    name: Option<String>,
+
+    /// All members of the new cluster, as comma-separated NAME=URL pairs (default: only this member)
+    #[arg(long, value_name = "MEMBERS")]
+    initial_cluster: Option<String>,
+
+    /// Token from which the IDs of the new cluster are derived (default: etcd-cluster)
+    #[arg(long, value_name = "TOKEN", allow_hyphen_values = true)]
+    initial_cluster_token: Option<String>,
+
+    /// Comma-separated peer URLs of the restored member (default: localhost on port 2380)
+    #[arg(long, value_name = "URLS")]
+    initial_advertise_peer_urls: Option<String>,
+
+    /// Do not verify the snapshot's hash; a copy of etcd's member/snap/db needs this flag
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value_t = false, default_missing_value = "true", hide_possible_values = true)]
     skip_hash_check: bool,
+
+    /// Increase the revision by this amount, so that clients do not see it go back; needs --mark-compacted
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(i64).range(0..))]
     bump_revision: i64,
+
+    /// Mark all earlier revisions as compacted, so that watchers start over; needs --bump-revision
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value_t = false, default_missing_value = "true", hide_possible_values = true)]
     mark_compacted: bool,
-    /// Flags for the server.
-    founding: Vec<String>,
 }
 
-/// Restores as the arguments behind `snapshot restore` say. Returns what is to be told.
-pub fn run(arguments: &[&str]) -> Result<String, String> {
-    let order = Order::parse(arguments)?;
-    let config = order.config()?;
-    let identity = identity(&config)?;
-    refuse_used(&config)?;
-    let path = Path::new(&order.file);
-    let told = |error: io::Error| format!("cannot read {}: {error}", path.display());
-    let file = File::open(path).map_err(told)?;
-    let len = file.metadata().map_err(told)?.len();
-    let read = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
-    let database = Database::open(&read, len, order.skip_hash_check).map_err(|error| error.to_string())?;
+/// The reason why a restore failed. The first three messages are copied from `etcdutl`.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RestoreError {
+    #[error("--mark-compacted required if --revision-bump > 0")]
+    UnpairedBump,
+    #[error("data-dir {0:?} not empty or could not be read")]
+    DataDirInUse(PathBuf),
+    #[error("wal-dir {0:?} exists")]
+    WalDirExists(PathBuf),
+    /// The server's flag parser rejected a value with the given message.
+    #[error("{0}")]
+    InvalidFlag(String),
+    #[error("{}", .0.error())]
+    InvalidConfig(Failure),
+    #[error("cannot read {0}: {1}")]
+    ReadFile(PathBuf, io::Error),
+    #[error(transparent)]
+    InvalidSnapshot(#[from] read::Error),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    #[error("{error}\nThe restore is incomplete. Remove {data_dir} before you try again.")]
+    Incomplete { data_dir: PathBuf, error: restore::Error },
+}
 
-    let founding = Founding {
+/// Restores the snapshot and returns the report to print.
+pub(super) fn run(args: &RestoreArgs) -> Result<String, RestoreError> {
+    if (args.bump_revision > 0) != args.mark_compacted {
+        return Err(RestoreError::UnpairedBump);
+    }
+    let config = load_config(&args.server_flags())?;
+    let identity = bootstrap::identity_for_restore(&config).map_err(RestoreError::InvalidConfig)?;
+    check_destination_is_unused(&config)?;
+
+    let read_error = |error| RestoreError::ReadFile(args.file.clone(), error);
+    let file = File::open(&args.file).map_err(read_error)?;
+    let len = file.metadata().map_err(read_error)?.len();
+    let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
+    let database = Database::open(&read_at, len, args.skip_hash_check)?;
+
+    let target = Founding {
         identity: wal::Identity { cluster: identity.cluster_id, member: identity.member_id },
         founders: identity.founders.clone(),
-        bump: order.bump_revision,
+        bump: args.bump_revision,
     };
-    let dir = DataDir::begin_restoring(&config.data_dir, config.wal_dir.as_deref(), identity)
-        .map_err(|error| error.to_string())?;
-    let mut disk = FileDisk::with_log(dir.path(), dir.log_dir()).map_err(|error| error.to_string())?;
+    let dir = DataDir::begin_restoring(&config.data_dir, config.wal_dir.as_deref(), identity)?;
+    let mut disk = FileDisk::with_log(dir.path(), dir.log_dir())?;
     let nonce = u64::from_le_bytes(server::lifecycle::random());
-    let state = restore::restore(&database, &founding, &mut disk, nonce).map_err(|error| {
-        format!("{error}\n{} is of no use now: remove it before the next attempt", dir.path().display())
-    })?;
-    let report = format!(
-        "Restored {} into {}: revision {}, member {:x} of cluster {:x}\n",
-        path.display(),
-        dir.path().display(),
+    let state = restore::restore(&database, &target, &mut disk, nonce)
+        .map_err(|error| RestoreError::Incomplete { data_dir: dir.path().to_owned(), error })?;
+    dir.end_restoring()?;
+    Ok(format!(
+        "Restored {} into {} at revision {}, as member {:x} of cluster {:x}.\n",
+        args.file.display(),
+        config.data_dir.display(),
         state.revision,
-        founding.identity.member,
-        founding.identity.cluster,
-    );
-    dir.end_restoring().map_err(|error| error.to_string())?;
-    Ok(report)
+        target.identity.member,
+        target.identity.cluster,
+    ))
 }
 
-impl Order {
-    fn parse(arguments: &[&str]) -> Result<Order, String> {
-        let mut order = Order::default();
-        let mut files = Vec::new();
-        let mut arguments = arguments.iter().copied();
-        while let Some(argument) = arguments.next() {
-            let Some(flag) = argument.strip_prefix("--") else {
-                files.push(argument);
-                continue;
-            };
-            let (name, value) =
-                flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
-            let invalid = |value: &str| format!("invalid argument {value:?} for \"--{name}\" flag");
-            let switch = || value.map_or(Ok(true), |value| value.parse().map_err(|_| invalid(value)));
-            match name {
-                "skip-hash-check" => order.skip_hash_check = switch()?,
-                "mark-compacted" => order.mark_compacted = switch()?,
-                _ => {
-                    let is_known = name == "bump-revision" || FOUNDING.contains(&name);
-                    let value = value.or_else(|| arguments.next().filter(|_| is_known));
-                    match value {
-                        _ if !is_known => return Err(format!("unknown flag: --{name}")),
-                        None => return Err(format!("flag needs an argument: --{name}")),
-                        Some(value) if name == "bump-revision" => {
-                            let bump = value.parse::<i64>().ok().filter(|bump| *bump >= 0);
-                            order.bump_revision = bump.ok_or_else(|| invalid(value))?;
-                        }
-                        Some(value) => order.founding.push(format!("--{name}={value}")),
-                    }
-                }
-            }
-        }
-        let [file] = files[..] else {
-            return Err("snapshot restore requires exactly one argument".into());
-        };
-        if (order.bump_revision > 0) != order.mark_compacted {
-            return Err("--mark-compacted required if --revision-bump > 0".into());
-        }
-        order.file = file.to_owned();
-        Ok(order)
-    }
-
-    /// The configuration that a server would have with the flags given.
-    fn config(&self) -> Result<Config, String> {
-        let read_file = |path: &str| fs::read(path);
-        let start = Start { program: "kontiki", args: &self.founding, env: &[], read_file: &read_file };
-        match config::load(&start, &Host::default()) {
-            Loaded::Serve(config) => Ok(*config),
-            Loaded::Failed(failure, _) => Err(failure.error().to_owned()),
-            Loaded::Answer(answer) => Err(answer.stderr),
-        }
+impl RestoreArgs {
+    /// Returns the flags that were given and that the server also has, as a server command line.
+    fn server_flags(&self) -> Vec<String> {
+        let flags = [
+            ("data-dir", &self.data_dir),
+            ("wal-dir", &self.wal_dir),
+            ("name", &self.name),
+            ("initial-cluster", &self.initial_cluster),
+            ("initial-cluster-token", &self.initial_cluster_token),
+            ("initial-advertise-peer-urls", &self.initial_advertise_peer_urls),
+        ];
+        flags.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?))).collect()
     }
 }
 
-/// Who the member will be, by the checks of a first start. Other members are not asked: they may be restored already.
-fn identity(config: &Config) -> Result<Identity, String> {
-    let deadline = Instant::now() + LOOK_UP_MAX;
-    let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() })?;
-    let outside = Outside {
-        resolve: &|host| resolve_by_system(host, deadline),
-        connect: &|_, _| Err(io::ErrorKind::ConnectionRefused.into()),
-        look_up: &|_| Err("nobody asks for records".into()),
-        log: &log,
-    };
-    let planned = bootstrap::plan(config, outside).map_err(|failure| failure.error().to_owned())?;
-    Ok(planned.0)
+/// Returns the configuration of a server that is started with `args` and no environment variables.
+fn load_config(args: &[String]) -> Result<Config, RestoreError> {
+    let invocation = Invocation { program: "kontiki", args, env: &[], read_file: &|path| fs::read(path) };
+    match config::load(&invocation, &HostInfo::default()) {
+        Loaded::Serve(config) => Ok(*config),
+        Loaded::Failed(error, _) => Err(RestoreError::InvalidConfig(error)),
+        // The lines after the first are the server's usage text, which does not apply to this command.
+        Loaded::EarlyExit(exit) => {
+            Err(RestoreError::InvalidFlag(exit.stderr.lines().next().unwrap_or_default().to_owned()))
+        }
+        Loaded::Help => unreachable!("--help is not among the flags that are passed to the server"),
+    }
 }
 
-/// Nothing is ever written over.
-fn refuse_used(config: &Config) -> Result<(), String> {
-    let is_free = match fs::read_dir(&config.data_dir) {
+/// Checks that the restore would not overwrite anything.
+fn check_destination_is_unused(config: &Config) -> Result<(), RestoreError> {
+    let is_unused = match fs::read_dir(&config.data_dir) {
         Ok(mut entries) => entries.next().is_none(),
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     };
-    if !is_free {
-        return Err(format!("data-dir {:?} not empty or could not be read", config.data_dir));
+    if !is_unused {
+        return Err(RestoreError::DataDirInUse(config.data_dir.clone()));
     }
     match config.wal_dir.as_ref().filter(|dir| dir.exists()) {
-        Some(dir) => Err(format!("wal-dir {dir:?} exists")),
+        Some(dir) => Err(RestoreError::WalDirExists(dir.clone())),
         None => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use clap::error::ErrorKind;
 
-    #[test]
-    fn orders_are_read_as_etcdutl_reads_them() {
-        let check = |line: &str, expected: Result<Order, &str>| {
-            let arguments: Vec<&str> = line.split_whitespace().collect();
-            assert_eq!(Order::parse(&arguments), expected.map_err(str::to_owned), "{line}");
-        };
-        let order = Order { file: "a.db".into(), ..Order::default() };
-        let founding = vec!["--data-dir=d".to_owned(), "--name=n".to_owned()];
-        check("--data-dir d a.db --name=n", Ok(Order { founding, ..order }));
-        let bumped = Order { file: "a".into(), bump_revision: 9, mark_compacted: true, ..Order::default() };
-        check("a --bump-revision 9 --mark-compacted --skip-hash-check=false", Ok(bumped));
-        check("--skip-hash-check", Err("snapshot restore requires exactly one argument"));
-        check("a b", Err("snapshot restore requires exactly one argument"));
-        check("a --bump-revision=9", Err("--mark-compacted required if --revision-bump > 0"));
-        check("a --mark-compacted", Err("--mark-compacted required if --revision-bump > 0"));
-        check("a --bump-revision=-1", Err("invalid argument \"-1\" for \"--bump-revision\" flag"));
-        check("a --name", Err("flag needs an argument: --name"));
-        check("a --listen-client-urls x", Err("unknown flag: --listen-client-urls"));
+    use super::*;
+    use crate::tests::parse_line;
+    use crate::{Command, utl};
+
+    fn parse(args: &str) -> Result<RestoreArgs, ErrorKind> {
+        match parse_line(&format!("utl snapshot restore {args}")).map_err(|error| error.kind())? {
+            Command::Utl(utl::Command::Snapshot(utl::SnapshotCommand::Restore(args))) => Ok(*args),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn restore_error(args: &str) -> String {
+        run(&parse(args).unwrap()).unwrap_err().to_string()
     }
 
     #[test]
-    fn a_used_place_is_refused_before_anything_is_read() {
+    fn arguments_have_the_syntax_of_etcdutl() {
+        let args = parse("--data-dir d a.db --name=first --name=n").unwrap();
+        assert_eq!(args.file.to_str(), Some("a.db"));
+        assert_eq!(args.server_flags(), ["--data-dir=d", "--name=n"]);
+        assert_eq!((args.bump_revision, args.mark_compacted, args.skip_hash_check), (0, false, false));
+        let args = parse("a --bump-revision 9 --mark-compacted --skip-hash-check=false").unwrap();
+        assert_eq!((args.bump_revision, args.mark_compacted, args.skip_hash_check), (9, true, false));
+        assert!(parse("--skip-hash-check a").unwrap().skip_hash_check);
+    }
+
+    #[test]
+    fn invalid_arguments_are_rejected() {
+        for (args, kind) in [
+            ("--skip-hash-check", ErrorKind::MissingRequiredArgument),
+            ("a b", ErrorKind::UnknownArgument),
+            ("a --bump-revision=-1", ErrorKind::ValueValidation),
+            ("a --name", ErrorKind::InvalidValue),
+            ("a --listen-client-urls x", ErrorKind::UnknownArgument),
+        ] {
+            assert_eq!(parse(args).unwrap_err(), kind, "{args}");
+        }
+        for args in ["a --bump-revision=9", "a --mark-compacted"] {
+            assert_eq!(restore_error(args), "--mark-compacted required if --revision-bump > 0");
+        }
+    }
+
+    #[test]
+    fn used_destination_is_rejected_before_the_snapshot_is_read() {
         let parent = tempfile::tempdir().unwrap();
-        let place = parent.path().to_str().unwrap();
-        let data_dir = format!("--data-dir={place}/data");
-        let restore = |more: &str| run(&["no.db", &data_dir, more]).unwrap_err();
+        let dir = parent.path().to_str().unwrap();
+        let restore = |flag: &str| restore_error(&format!("no.db --data-dir={dir}/data {flag}"));
         let error = restore("--name=m1");
         assert!(error.starts_with("cannot read no.db: "), "{error}");
-        assert_eq!(restore(&format!("--wal-dir={place}")), format!("wal-dir {place:?} exists"));
+        assert_eq!(restore(&format!("--wal-dir={dir}")), format!("wal-dir {dir:?} exists"));
         let error = restore("--initial-cluster=m2=http://localhost:2380");
         assert_eq!(error, "couldn't find local name \"default\" in the initial cluster configuration");
         fs::create_dir_all(parent.path().join("data/member")).unwrap();
-        let expected = format!("data-dir \"{place}/data\" not empty or could not be read");
+        let expected = format!("data-dir \"{dir}/data\" not empty or could not be read");
         assert_eq!(restore("--name=m1"), expected);
     }
 }

@@ -14,3 +14,5 @@ pub mod tls_errors;
 
 // Go's notation of time spans.
 pub mod duration;
+
+pub mod os_error;

@@ -1,35 +1,39 @@
-//! Whether two lists of peer URLs mean the same place, host names looked up: etcd's `netutil.URLStringsEqual`.
+//! Host name resolution, and comparison of peer URLs after resolution (etcd's `netutil.URLStringsEqual`).
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::{Duration, Instant};
 
 use net::gocompat::url::{Scheme, Url};
 
-/// How long names of other members may take to appear in the DNS, as in etcd: in a container they follow the process.
-pub const LOOK_UP_MAX: Duration = Duration::from_secs(30);
+use super::error::{AddressError, LookupError};
 
-/// Between two tries.
-const LOOK_UP_PAUSE: Duration = Duration::from_secs(1);
+/// How long to keep retrying host names that do not resolve, as in etcd. In a container environment, a DNS
+/// record may appear only after the process has started.
+pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Looks a host name up: its addresses, or why there are none.
-pub type Resolve<'a> = &'a dyn Fn(&str) -> Result<Vec<IpAddr>, String>;
+/// The delay between two attempts to resolve a name.
+const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether both lists, each sorted, name the same addresses; on failure, where they differ.
-pub fn same_addresses(advertised: &[Url], own: &[Url], resolve: Resolve<'_>) -> Result<(), String> {
-    if advertised.len() != own.len() {
-        return Err(format!("len([{}]) != len([{}])", quoted(advertised), quoted(own)));
+/// A function that resolves a host name to its IP addresses.
+pub type Resolve<'a> = &'a dyn Fn(&str) -> Result<Vec<IpAddr>, LookupError>;
+
+/// Checks that two sorted lists of URLs refer to the same addresses. Host names are resolved only if the
+/// lists differ as text.
+pub fn same_addresses(left: &[Url], right: &[Url], resolve: Resolve<'_>) -> Result<(), AddressError> {
+    if left.len() != right.len() {
+        return Err(AddressError::DifferentLength(quoted(left), quoted(right)));
     }
-    if advertised == own {
+    if left == right {
         return Ok(());
     }
-    let resolved = |urls: &[Url]| -> Result<Vec<String>, String> {
+    let resolved = |urls: &[Url]| -> Result<Vec<String>, AddressError> {
         let mut found = urls.iter().map(|url| resolved_text(url, resolve)).collect::<Result<Vec<_>, _>>()?;
         found.sort();
         Ok(found)
     };
-    let (advertised, own) = (resolved(advertised)?, resolved(own)?);
-    match advertised.iter().zip(&own).find(|(one, other)| one != other) {
-        Some((one, other)) => Err(format!("resolved urls: {one:?} != {other:?}")),
+    let (left, right) = (resolved(left)?, resolved(right)?);
+    match left.iter().zip(&right).find(|(one, other)| one != other) {
+        Some((one, other)) => Err(AddressError::DifferentAddress(one.clone(), other.clone())),
         None => Ok(()),
     }
 }
@@ -38,44 +42,46 @@ fn quoted(urls: &[Url]) -> String {
     urls.iter().map(|url| format!("{:?}", url.as_str())).collect::<Vec<_>>().join(" ")
 }
 
-/// The URL with its host looked up. `localhost` and sockets in the file system stay as they are, as in etcd.
-fn resolved_text(url: &Url, resolve: Resolve<'_>) -> Result<String, String> {
+/// Returns `url` with its host name replaced by an IP address. As in etcd, `localhost` and Unix sockets are
+/// left unchanged.
+fn resolved_text(url: &Url, resolve: Resolve<'_>) -> Result<String, AddressError> {
     let (host, port) = (url.host(), url.port());
     let is_socket = matches!(url.scheme(), Scheme::Unix | Scheme::Unixs);
     if is_socket || host == "localhost" || host.parse::<IpAddr>().is_ok() {
         return Ok(url.to_string());
     }
     let address = address_of(host, port, resolve)
-        .map_err(|why| format!("failed to resolve {:?} ({why})", url.as_str()))?;
+        .map_err(|error| AddressError::Unresolved { url: url.to_string(), error })?;
     Ok(url.as_str().replacen(&format!("{host}:{port}"), &address.to_string(), 1))
 }
 
-/// Where a host and a port lead.
-pub fn address_of(host: &str, port: &str, resolve: Resolve<'_>) -> Result<SocketAddr, String> {
+/// Returns the first socket address of `host`, which is a name or an IP address.
+pub fn address_of(host: &str, port: &str, resolve: Resolve<'_>) -> Result<SocketAddr, LookupError> {
     let address = match host.parse() {
         Ok(address) => address,
-        Err(_) => *resolve(host)?.first().ok_or("no address")?,
+        Err(_) => *resolve(host)?.first().ok_or(LookupError::NoAddress)?,
     };
     Ok(SocketAddr::new(address, port.parse().unwrap_or(0)))
 }
 
-/// A [`Resolve`] that asks the system, again and again until `deadline`.
-pub fn resolve_by_system(host: &str, deadline: Instant) -> Result<Vec<IpAddr>, String> {
+/// Resolves `host` with the system resolver, retrying once a second until `deadline`.
+pub fn resolve_with_system(host: &str, deadline: Instant) -> Result<Vec<IpAddr>, LookupError> {
     loop {
         match (host, 0).to_socket_addrs() {
             Ok(addresses) => return Ok(addresses.map(|address| address.ip()).collect()),
-            Err(error) if Instant::now() + LOOK_UP_PAUSE > deadline => {
-                return Err(format!("lookup {host}: {error}"));
+            Err(error) if Instant::now() + RESOLVE_RETRY_INTERVAL > deadline => {
+                return Err(LookupError::new(host, error));
             }
-            Err(_) => std::thread::sleep(LOOK_UP_PAUSE),
+            Err(_) => std::thread::sleep(RESOLVE_RETRY_INTERVAL),
         }
     }
 }
 
-/// The address this host has towards the world, for [`Host`](crate::config::Host): that of its default route.
+/// Returns the source address of this host's default route, for [`HostInfo`](crate::config::HostInfo).
+/// Returns `None` if there is no such route.
 ///
-/// Asks the routing table by a UDP socket that sends nothing; the address it is pointed at is one of
-/// documentation.
+/// The kernel selects the address when a UDP socket is connected. No packet is sent, and the destination is
+/// an address reserved for documentation.
 pub fn default_address() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.connect("192.0.2.1:9").ok()?;

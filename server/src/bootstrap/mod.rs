@@ -1,259 +1,304 @@
-//! The first start of a member: who it is, and which cluster it makes or joins.
+//! The first start of a member: determines its identity and the cluster that it creates or joins.
 //!
-//! The flows, the checks and their sentences are etcd's (`etcdserver/bootstrap.go`, `config/config.go`). A restart reads
-//! its identity from the data directory and comes nowhere near this file.
+//! The steps, the checks and their messages are etcd's (`etcdserver/bootstrap.go`, `config/config.go`). On a
+//! restart the identity is read from the data directory, and this module is not used.
 //!
-//! | `--initial-cluster-state` | who the members are | asked |
-//! |---|---|---|
-//! | `new` | `--initial-cluster` or discovery says it; ids follow from it | the others, whether this member has run before |
-//! | `existing` | the others say it | the others, who must answer |
+//! - With `--initial-cluster-state=new`, the members come from `--initial-cluster` or from discovery, and all
+//!   IDs are derived from their peer URLs. The other members are queried only to find out whether this
+//!   member has run before, and they need not respond.
+//! - With `--initial-cluster-state=existing`, the membership and the IDs come from the running cluster, so at
+//!   least one other member must respond.
+//!
+//! Everything here blocks, because it runs before the event loop starts.
 
-// `--initial-cluster`, and the ids that follow from it.
-pub mod initial;
-
-// Whether URLs mean the same place.
-pub mod addresses;
-
-// One page from another member.
-pub mod fetch;
-
-// What those say that run already.
+mod addresses;
+mod discovery;
+mod error;
+mod initial;
 mod remote;
 
-// and the calls to it.
-mod kv;
+use std::io;
+use std::time::{Duration, Instant};
 
-pub mod discovery;
-
-use std::time::Duration;
-
+use client::Endpoint;
 use engine::types::Member;
+use net::gocompat::url::{self, Url};
 
-use crate::config::flags::{Failure, Note};
+use crate::config::flags::{DeferredLog, Failure};
 use crate::config::{ClusterState, Config, Discovery};
 use crate::datadir::Identity;
-use crate::telemetry::logging::{Level, Logger};
-use addresses::{Resolve, same_addresses};
-use discovery::srv::{LookUp, Search};
-use fetch::Connect;
+use crate::telemetry::logging::{self, Level, Logger};
+use crate::tls::{Ends, TlsError};
+pub use addresses::default_address;
+use addresses::{RESOLVE_TIMEOUT, Resolve, resolve_with_system, same_addresses};
+use discovery::srv::{SrvLookup, SrvSearch, look_up_with_system};
+use error::{AddressError, BootstrapError, InvalidUrl, LookupError, MembershipError, PeerRequestError};
 use initial::InitialCluster;
-use net::gocompat::url::{self, Url};
-use remote::{Asking, Remote};
+use remote::{HttpGet, PeerClient, RemoteCluster};
 
-/// How long a member of a new cluster listens for others that are there already, as in etcd.
-const FOUNDING_WAIT: Duration = Duration::from_secs(1);
+/// How long a member of a new cluster waits for each of the others, which are usually not running yet. The
+/// value is etcd's.
+const NEW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a member that joins waits for each of the others, as in etcd.
-const JOINING_WAIT: Duration = Duration::from_secs(10);
+/// How long a member that joins a running cluster waits for each of the others. The value is etcd's.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The world outside of this process, as far as a first start needs it. All of it may block.
+/// The network operations and the logger that a first start uses. Tests substitute their own functions.
 #[derive(Clone, Copy)]
-pub struct Outside<'a> {
-    /// Looks up host names; asked only when the texts of peer URLs differ and one of them names a host.
-    pub resolve: Resolve<'a>,
-    /// Reaches other members.
-    pub connect: Connect<'a>,
-    /// Looks up SRV records.
-    pub look_up: LookUp<'a>,
-    /// Hears of those that do not answer.
-    pub log: &'a Logger,
+struct BootstrapIo<'a> {
+    resolve: Resolve<'a>,
+    http_get: HttpGet<'a>,
+    look_up: SrvLookup<'a>,
+    log: &'a Logger,
 }
 
-/// Works out a fresh member's identity from a checked configuration, and whom it joins: nobody if it founds a cluster. On
-/// failure, the lines to end with.
-pub fn plan(config: &Config, outside: Outside<'_>) -> Result<(Identity, Vec<Member>), Failure> {
-    let cluster = initial_cluster(config, outside)
-        .map_err(|error| fail(format!("error setting up initial cluster: {error}")))?;
-    let Some(own) = cluster.urls_of(&config.name) else {
-        let error =
-            format!("couldn't find local name {:?} in the initial cluster configuration", config.name);
-        return Err(fail(error));
+/// Determines the identity of a member whose data directory is new.
+///
+/// Also returns the other members of the cluster that it joins; that list is empty if the member creates a
+/// cluster. `peer_tls` is used for peer URLs with a secure scheme. With v3 discovery, the call blocks until
+/// all members have registered.
+///
+/// # Errors
+///
+/// Fails if the clustering flags contradict each other or the running cluster, if discovery fails, if the
+/// member has already been bootstrapped, or if no member of the cluster to join responds.
+pub fn bootstrap(
+    config: &Config,
+    peer_tls: Option<&Ends>,
+    log: &Logger,
+) -> Result<(Identity, Vec<Member>), Failure> {
+    let deadline = Instant::now() + RESOLVE_TIMEOUT;
+    let resolve = |host: &str| resolve_with_system(host, deadline);
+    let http_get = |url: &Url, path: &str, timeout| {
+        let (endpoint, tls) = (Endpoint::from(url), peer_tls.map(|configs| &configs.client));
+        client::block_on(client::http_get(&endpoint, tls, path, timeout)).map_err(|error| match error {
+            client::Error::TlsNotConfigured => PeerRequestError::Tls(TlsError::PeerCaMissing),
+            error => PeerRequestError::Request(error),
+        })
+    };
+    plan(config, BootstrapIo { resolve: &resolve, http_get: &http_get, look_up: &look_up_with_system, log })
+}
+
+/// Determines the identity of a member that is restored from a snapshot into a new cluster.
+///
+/// The checks are those of [`bootstrap`], except that the other members are not contacted. They may already
+/// have been restored and started, which must not make this member look like one that has run before.
+///
+/// # Errors
+///
+/// Fails if `--name`, `--initial-cluster` and `--initial-advertise-peer-urls` contradict each other.
+pub fn identity_for_restore(config: &Config) -> Result<Identity, Failure> {
+    let deadline = Instant::now() + RESOLVE_TIMEOUT;
+    let no_outputs = logging::Options { outputs: Vec::new(), ..logging::Options::default() };
+    let log = Logger::open(&no_outputs).map_err(|error| Failure::start(Vec::new(), error.to_string()))?;
+    let io = BootstrapIo {
+        resolve: &|host| resolve_with_system(host, deadline),
+        http_get: &|_, _, _| Err(client::Error::Connect(io::ErrorKind::ConnectionRefused.into()).into()),
+        look_up: &|records| Err(LookupError::new(records, "a restore does not use DNS discovery")),
+        log: &log,
+    };
+    plan(config, io).map(|(identity, _)| identity)
+}
+
+/// Implements [`bootstrap`] on top of `io`, and converts an error to the log messages that report it.
+fn plan(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), Failure> {
+    create_or_join(config, io).map_err(|error| Failure::start(hints(config, &error), error.to_string()))
+}
+
+fn create_or_join(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), BootstrapError> {
+    let cluster =
+        initial_cluster(config, io).map_err(|error| BootstrapError::InitialCluster(Box::new(error)))?;
+    let Some(local_urls) = cluster.urls_of(&config.name) else {
+        return Err(BootstrapError::NameNotInCluster(config.name.clone()));
     };
     if config.initial_cluster_state == ClusterState::New {
-        advertise_matches(config, own, outside.resolve)?;
+        check_advertised_urls(config, local_urls, io.resolve)?;
     }
     if cluster.has_duplicate_url() {
-        return Err(fail(format!("initial cluster {cluster} has duplicate url")));
+        return Err(BootstrapError::DuplicateUrl(cluster.to_string()));
     }
     match config.initial_cluster_state {
-        ClusterState::New => found(config, &cluster, outside).map(|identity| (identity, Vec::new())),
-        ClusterState::Existing => join(config, &cluster, outside),
+        ClusterState::New => create_cluster(config, &cluster, io).map(|identity| (identity, Vec::new())),
+        ClusterState::Existing => join_cluster(config, &cluster, io),
     }
-    .map_err(fail)
 }
 
-/// Who is told to this member by its flags, or by the DNS; itself alone if it has yet to meet the others.
-fn initial_cluster(config: &Config, outside: Outside<'_>) -> Result<InitialCluster, String> {
+/// Returns the members that `--initial-cluster` or DNS lists. With v3 discovery, only the local member is
+/// known at this point.
+fn initial_cluster(config: &Config, io: BootstrapIo<'_>) -> Result<InitialCluster, BootstrapError> {
     let (name, advertised) = (config.name.as_str(), config.initial_advertise_peer_urls.as_slice());
     match &config.discovery {
-        None => InitialCluster::parse(&config.initial_cluster),
-        Some(Discovery::Registry(_)) => Ok(InitialCluster::of_one(name, advertised)),
+        None => Ok(InitialCluster::parse(&config.initial_cluster)?),
+        Some(Discovery::V3(_)) => Ok(InitialCluster::single(name, advertised)),
         Some(Discovery::Srv(discovery)) => {
-            let Outside { resolve, look_up, log, .. } = outside;
-            let found = Search { name, advertised, look_up, resolve, log }.run(discovery)?;
-            let cluster = InitialCluster::parse(&found)?;
+            let BootstrapIo { resolve, look_up, log, .. } = io;
+            let discovered = SrvSearch { name, advertised, look_up, resolve, log }.run(discovery)?;
+            let cluster = InitialCluster::parse(&discovered)?;
             match cluster.urls_of(name) {
                 Some(_) => Ok(cluster),
-                None => Err(format!("cannot find local etcd member {name:?} in SRV records")),
+                None => Err(BootstrapError::NameNotInSrvRecords(name.to_owned())),
             }
         }
     }
 }
 
-fn fail(error: String) -> Failure {
-    Failure::start(Vec::new(), error)
-}
-
-fn found(config: &Config, cluster: &InitialCluster, outside: Outside<'_>) -> Result<Identity, String> {
+/// Returns the identity of the local member as one of the initial members of a new cluster.
+fn create_cluster(
+    config: &Config,
+    cluster: &InitialCluster,
+    io: BootstrapIo<'_>,
+) -> Result<Identity, BootstrapError> {
     let token = match &config.discovery {
-        Some(Discovery::Registry(registry)) => &registry.token,
+        Some(Discovery::V3(discovery)) => &discovery.token,
         _ => &config.initial_cluster_token,
     };
-    let identity = cluster.found(&config.name, token);
-    // Usually nobody is there yet.
-    let asking = Asking { connect: outside.connect, timeout: FOUNDING_WAIT, log: None };
-    if let Ok(remote) = asking.cluster(&cluster.urls_beside(&config.name)) {
-        refuse_etcd(&remote)?;
-        let own = remote.members.iter().find(|member| member.id == identity.member_id);
-        if own.is_some_and(|own| !own.client_urls.is_empty()) {
-            return Err(format!("member {:x} has already been bootstrapped", identity.member_id));
+    let identity = cluster.identity_of(&config.name, token);
+    // The other members are usually not running yet, so failed requests are not logged.
+    let peers = PeerClient { http_get: io.http_get, timeout: NEW_CLUSTER_TIMEOUT, log: None };
+    if let Ok(remote) = peers.cluster(&cluster.urls_except(&config.name)) {
+        reject_etcd(&remote)?;
+        // A member publishes its client URLs when it first runs. If the cluster knows them, this member has
+        // run before and has lost its data directory.
+        let local = remote.members.iter().find(|member| member.id == identity.member_id);
+        if local.is_some_and(|local| !local.client_urls.is_empty()) {
+            return Err(BootstrapError::AlreadyBootstrapped(identity.member_id));
         }
     }
     match &config.discovery {
         None => Ok(identity),
-        Some(Discovery::Registry(registry)) => {
-            let found = discovery::v3::join(registry, identity.member_id, cluster, outside.log)
-                .map_err(|error| format!("failed to join discovery cluster ({error})"))?;
-            let cluster = InitialCluster::parse(&found)?;
+        Some(Discovery::V3(settings)) => {
+            let discovered = discovery::v3::join(settings, identity.member_id, cluster, io.log)?;
+            let cluster = InitialCluster::parse(&discovered)?;
             if cluster.has_duplicate_url() {
-                return Err(format!("discovery cluster {cluster} has duplicate url"));
+                return Err(BootstrapError::DiscoveredDuplicateUrl(cluster.to_string()));
             }
             match cluster.urls_of(&config.name) {
-                Some(_) => Ok(cluster.found(&config.name, token)),
-                None => Err(format!("member {:?} is not in the discovered cluster {cluster}", config.name)),
+                Some(_) => Ok(cluster.identity_of(&config.name, token)),
+                None => Err(BootstrapError::NameNotDiscovered {
+                    name: config.name.clone(),
+                    cluster: cluster.to_string(),
+                }),
             }
         }
-        // Each member made up other names; they will tell their own.
+        // Each member chose different placeholder names for the others. The real names are published later.
         Some(Discovery::Srv(_)) => Ok(identity.without_names()),
     }
 }
 
-fn join(
+/// Returns the identity that a running cluster has assigned to the local member, and the other members.
+fn join_cluster(
     config: &Config,
     cluster: &InitialCluster,
-    outside: Outside<'_>,
-) -> Result<(Identity, Vec<Member>), String> {
-    let Outside { connect, log, resolve, .. } = outside;
-    let asking = Asking { connect, timeout: JOINING_WAIT, log: Some(log) };
-    let remote = asking
-        .cluster(&cluster.urls_beside(&config.name))
-        .map_err(|error| format!("cannot fetch cluster info from peer urls: {error}"))?;
-    refuse_etcd(&remote)?;
-    let member_id = match_members(config, cluster, &remote, resolve)
-        .map_err(|error| format!("error validating peerURLs {remote}: {error}"))?;
+    io: BootstrapIo<'_>,
+) -> Result<(Identity, Vec<Member>), BootstrapError> {
+    let peers = PeerClient { http_get: io.http_get, timeout: JOIN_TIMEOUT, log: Some(io.log) };
+    let remote = peers.cluster(&cluster.urls_except(&config.name))?;
+    reject_etcd(&remote)?;
+    let member_id = match_members(config, cluster, &remote, io.resolve)
+        .map_err(|error| BootstrapError::Membership { cluster: remote.to_string(), error })?;
     let others: Vec<Member> = remote.members.iter().filter(|other| other.id != member_id).cloned().collect();
-    let asking = Asking { timeout: config.request_timeout(), ..asking };
-    if !asking.is_compatible(&others) {
-        return Err("incompatible with current running cluster".to_owned());
+    let peers = PeerClient { timeout: config.request_timeout(), ..peers };
+    if !peers.is_compatible(&others) {
+        return Err(BootstrapError::IncompatibleVersion);
     }
     let learners = remote.members.iter().filter(|member| member.is_learner).count();
     if i64::try_from(learners).is_ok_and(|learners| learners > config.max_learners) {
-        return Err("membership: too many learner members in cluster".to_owned());
+        return Err(BootstrapError::TooManyLearners);
     }
     Ok((Identity { cluster_id: remote.id, member_id, founders: Vec::new() }, others))
 }
 
-/// An etcd answers the same questions, and speaks another language between members.
-fn refuse_etcd(remote: &Remote) -> Result<(), String> {
-    match remote.is_ours {
+/// Fails if `remote` is an etcd cluster. etcd serves the same HTTP resources, but its peer protocol differs.
+fn reject_etcd(remote: &RemoteCluster) -> Result<(), BootstrapError> {
+    match remote.is_kontiki {
         true => Ok(()),
-        false => Err(format!(
-            "{} is a member of an etcd cluster, to which a Kontiki member cannot belong; copy its keys to a cluster of \
-             Kontiki members instead",
-            remote.told_by
-        )),
+        false => Err(BootstrapError::EtcdCluster(remote.reported_by.clone())),
     }
 }
 
-/// Finds each member of the running cluster in `--initial-cluster`, by its URLs, and so this one's id: etcd's
-/// `ValidateClusterAndAssignIDs`.
+/// Matches each member of the running cluster to an entry of `--initial-cluster` by its peer URLs, and
+/// returns the ID of the local member. This corresponds to etcd's `ValidateClusterAndAssignIDs`.
 fn match_members(
     config: &Config,
     cluster: &InitialCluster,
-    remote: &Remote,
+    remote: &RemoteCluster,
     resolve: Resolve<'_>,
-) -> Result<u64, String> {
-    let local = cluster.founders(&config.initial_cluster_token);
-    if remote.members.len() != local.len() {
-        return Err("member count is unequal".to_owned());
+) -> Result<u64, MembershipError> {
+    let configured = cluster.members(&config.initial_cluster_token);
+    if remote.members.len() != configured.len() {
+        return Err(MembershipError::CountMismatch);
     }
-    let mut own = None;
+    let mut local_id = None;
     for member in &remote.members {
-        let mut last = String::new();
-        let found = local.iter().find(|(_, urls)| {
-            let same = parse_all(&member.peer_urls).and_then(|theirs| same_addresses(&theirs, urls, resolve));
-            same.map_err(|why| last = why).is_ok()
+        let mut last_error = String::new();
+        let entry = configured.iter().find(|(_, urls)| {
+            let same =
+                parse_urls(&member.peer_urls).and_then(|theirs| same_addresses(&theirs, urls, resolve));
+            same.map_err(|error| last_error = error.to_string()).is_ok()
         });
-        let Some((found, _)) = found else {
+        let Some((entry, _)) = entry else {
             let urls = member.peer_urls.join(" ");
-            return Err(format!(
-                "PeerURLs: no match found for existing member ({:x}, [{urls}]), last resolver error ({last})",
-                member.id
-            ));
+            return Err(MembershipError::UnknownMember { id: member.id, urls, last_error });
         };
-        if found.name == config.name {
-            own = Some(member.id);
+        if entry.name == config.name {
+            local_id = Some(member.id);
         }
     }
-    // All were found, and two of them in one place.
-    own.ok_or_else(|| format!("no member has the peer URLs of {}", config.name))
+    // The counts are equal, so the local entry can be left unmatched only if two members matched one entry.
+    local_id.ok_or_else(|| MembershipError::LocalMemberMissing(config.name.clone()))
 }
 
-fn parse_all(urls: &[String]) -> Result<Vec<Url>, String> {
-    let mut urls = urls.iter().map(|url| Url::parse(url)).collect::<Result<Vec<_>, _>>()?;
+fn parse_urls(urls: &[String]) -> Result<Vec<Url>, AddressError> {
+    let mut urls =
+        urls.iter().map(|url| Url::parse(url)).collect::<Result<Vec<_>, _>>().map_err(InvalidUrl::new)?;
     urls.sort();
     Ok(urls)
 }
 
-/// The URLs this member advertises must be those the cluster is told of: etcd's `advertiseMatchesCluster`.
-fn advertise_matches(config: &Config, own: &[Url], resolve: Resolve<'_>) -> Result<(), Failure> {
+/// Checks that `--initial-advertise-peer-urls` matches `local_urls`, the local member's URLs in the initial
+/// cluster. This corresponds to etcd's `advertiseMatchesCluster`.
+fn check_advertised_urls(
+    config: &Config,
+    local_urls: &[Url],
+    resolve: Resolve<'_>,
+) -> Result<(), BootstrapError> {
     let advertised = &config.initial_advertise_peer_urls;
-    let Err(why) = same_addresses(advertised, own, resolve) else { return Ok(()) };
-    let name = &config.name;
-    let missing = |from: &[Url], in_: &[Url]| -> Vec<Url> {
-        from.iter().filter(|url| !in_.contains(url)).cloned().collect()
+    let Err(error) = same_addresses(advertised, local_urls, resolve) else { return Ok(()) };
+    let error = Box::new(error);
+    let difference = |urls: &[Url], others: &[Url]| -> Vec<Url> {
+        urls.iter().filter(|url| !others.contains(url)).cloned().collect()
     };
-    let not_advertised = missing(own, advertised);
-    let not_in_cluster = missing(advertised, own);
-    let own_text = advertised.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
-    let error = if !not_advertised.is_empty() {
-        let pairs: Vec<String> = not_advertised.iter().map(|url| format!("{name}={url}")).collect();
-        format!(
-            "--initial-cluster has {} but missing from --initial-advertise-peer-urls={} ({why})",
-            pairs.join(","),
-            url::join(advertised)
-        )
+    let as_pairs =
+        |urls: &[Url]| urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
+    let not_advertised = difference(local_urls, advertised);
+    let not_in_cluster = difference(advertised, local_urls);
+    Err(if !not_advertised.is_empty() {
+        let pairs = as_pairs(&not_advertised);
+        BootstrapError::UrlsNotAdvertised { pairs, advertised: url::join(advertised), error }
     } else if !not_in_cluster.is_empty() {
-        let urls = url::join(&not_in_cluster);
-        format!("--initial-advertise-peer-urls has {urls} but missing from --initial-cluster={own_text}")
+        BootstrapError::UrlsNotInCluster { urls: url::join(&not_in_cluster), pairs: as_pairs(advertised) }
     } else {
-        format!("failed to resolve {} to match --initial-cluster={own_text} ({why})", url::join(advertised))
-    };
-    Err(mismatch(config, error))
+        let pairs = as_pairs(advertised);
+        BootstrapError::UrlsUnresolved { advertised: url::join(advertised), pairs, error }
+    })
 }
 
-/// etcd looks for the word "include" in its error before it gives these hints, and its error no longer has
-/// it; they are given here, where they help.
-fn mismatch(config: &Config, error: String) -> Failure {
-    let mut notes = Vec::new();
-    let mut hint = |msg: &str| notes.push(Note::new(Level::Warn, msg));
-    if config.initial_cluster_is_default {
-        hint("forgot to set --initial-cluster?");
+/// Returns warnings about flags that were probably forgotten, if `error` is a mismatch of the peer URLs.
+///
+/// The texts are etcd's. etcd itself logs them only if its error contains the word "include", which the
+/// error no longer does.
+fn hints(config: &Config, error: &BootstrapError) -> Vec<DeferredLog> {
+    use BootstrapError::{UrlsNotAdvertised, UrlsNotInCluster, UrlsUnresolved};
+    let mut hints = Vec::new();
+    if matches!(error, UrlsNotAdvertised { .. } | UrlsNotInCluster { .. } | UrlsUnresolved { .. }) {
+        if config.initial_cluster_is_default {
+            hints.push(DeferredLog::new(Level::Warn, "forgot to set --initial-cluster?"));
+        }
+        if url::join(&config.initial_advertise_peer_urls) == "http://localhost:2380" {
+            hints.push(DeferredLog::new(Level::Warn, "forgot to set --initial-advertise-peer-urls?"));
+        }
     }
-    if url::join(&config.initial_advertise_peer_urls) == "http://localhost:2380" {
-        hint("forgot to set --initial-advertise-peer-urls?");
-    }
-    Failure::start(notes, error)
+    hints
 }
 
 #[cfg(test)]

@@ -1,33 +1,38 @@
-//! What members that run already say of their cluster, to one that starts: etcd's `etcdserver/cluster_util.go`.
+//! Queries running members over their peer URLs for the membership and the cluster version. This corresponds
+//! to etcd's `etcdserver/cluster_util.go`.
 
 use std::fmt;
 use std::time::Duration;
 
+use client::HttpResponse;
 use engine::types::Member;
+use net::gocompat::url::Url;
 use net::http::peer::SERVER;
 use serde::Deserialize;
 
-use super::fetch::{Connect, Page};
+use super::error::{ClusterInfoError, InvalidUrl, PeerRequestError};
 use crate::telemetry::logging::Logger;
 use crate::version;
-use net::gocompat::url::Url;
 
-/// A cluster as one of its members describes it.
+/// A function that sends a GET request for a path to a peer URL, with a timeout, and blocks for the response.
+pub type HttpGet<'a> = &'a dyn Fn(&Url, &str, Duration) -> Result<HttpResponse, PeerRequestError>;
+
+/// A running cluster, as reported by one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remote {
-    /// Its id.
+pub struct RemoteCluster {
+    /// The cluster ID.
     pub id: u64,
-    /// Who belongs to it, in ascending order of id.
+    /// The members in ascending order of ID.
     pub members: Vec<Member>,
-    /// Who said so.
-    pub told_by: Url,
-    /// Whether that is a server of our kind. An etcd answers alike.
-    pub is_ours: bool,
+    /// The peer URL that responded.
+    pub reported_by: Url,
+    /// Whether the response came from Kontiki. etcd's response differs only in the `Server` header.
+    pub is_kontiki: bool,
 }
 
-/// A member as etcd writes it.
+/// One element of the JSON array at `/members`.
 #[derive(Deserialize)]
-struct Row {
+struct MemberJson {
     id: u64,
     #[serde(rename = "peerURLs", default)]
     peer_urls: Vec<String>,
@@ -39,9 +44,9 @@ struct Row {
     client_urls: Vec<String>,
 }
 
-impl From<Row> for Member {
-    fn from(row: Row) -> Member {
-        let Row { id, peer_urls, is_learner, name, client_urls } = row;
+impl From<MemberJson> for Member {
+    fn from(json: MemberJson) -> Member {
+        let MemberJson { id, peer_urls, is_learner, name, client_urls } = json;
         Member { id, name, peer_urls, client_urls, is_learner }
     }
 }
@@ -51,20 +56,20 @@ struct Versions {
     etcdcluster: String,
 }
 
-/// How members are asked.
+/// Sends HTTP requests to the peer URLs of other members.
 #[derive(Clone, Copy)]
-pub struct Asking<'a> {
-    /// How to reach them.
-    pub connect: Connect<'a>,
-    /// How long one may take.
+pub struct PeerClient<'a> {
+    /// The function that performs the requests.
+    pub http_get: HttpGet<'a>,
+    /// The timeout of each request.
     pub timeout: Duration,
-    /// Who hears of those that do not answer.
+    /// The logger for warnings about unreachable members, or `None` to suppress them.
     pub log: Option<&'a Logger>,
 }
 
-impl Asking<'_> {
-    /// The cluster, as the first of `urls` says that says anything.
-    pub fn cluster(&self, urls: &[Url]) -> Result<Remote, String> {
+impl PeerClient<'_> {
+    /// Returns the cluster as reported by the first of `urls` that gives a valid response.
+    pub fn cluster(&self, urls: &[Url]) -> Result<RemoteCluster, ClusterInfoError> {
         let remote = urls.iter().find_map(|url| match self.members(url) {
             Ok(remote) => Some(remote),
             Err(error) => {
@@ -74,34 +79,33 @@ impl Asking<'_> {
             }
         });
         match remote {
-            Some(remote) if remote.members.is_empty() => {
-                Err("failed to get raft cluster member(s) from the given URLs".to_owned())
-            }
+            Some(remote) if remote.members.is_empty() => Err(ClusterInfoError::NoMembers),
             Some(remote) => Ok(remote),
-            None => Err("could not retrieve cluster information from the given URLs".to_owned()),
+            None => Err(ClusterInfoError::NoResponse),
         }
     }
 
-    fn members(&self, url: &Url) -> Result<Remote, String> {
-        let page =
-            Page::get(self.connect, url, "/members", self.timeout).map_err(|error| error.to_string())?;
-        let rows: Vec<Row> = serde_json::from_slice(&page.body).map_err(|error| error.to_string())?;
-        let id = page.header("x-etcd-cluster-id").unwrap_or_default();
-        let id = u64::from_str_radix(id, 16).map_err(|error| format!("cluster id {id:?}: {error}"))?;
-        let mut members: Vec<Member> = rows.into_iter().map(Member::from).collect();
+    fn members(&self, url: &Url) -> Result<RemoteCluster, PeerRequestError> {
+        let response = (self.http_get)(url, "/members", self.timeout)?;
+        let list: Vec<MemberJson> = serde_json::from_slice(&response.body)?;
+        let id = response.header("x-etcd-cluster-id").unwrap_or_default();
+        let id = u64::from_str_radix(id, 16)
+            .map_err(|error| PeerRequestError::InvalidClusterId { id: id.to_owned(), error })?;
+        let mut members: Vec<Member> = list.into_iter().map(Member::from).collect();
         members.sort_by_key(|member| member.id);
-        let is_ours = page.header("server").is_some_and(|server| server.starts_with(SERVER));
-        Ok(Remote { id, members, told_by: url.clone(), is_ours })
+        let is_kontiki = response.header("server").is_some_and(|server| server.starts_with(SERVER));
+        Ok(RemoteCluster { id, members, reported_by: url.clone(), is_kontiki })
     }
 
-    /// Whether a member of this version may join: somebody runs a cluster version it knows, and nobody another.
+    /// Returns true if this server can join the cluster: at least one of `others` reports a supported cluster
+    /// version, and none reports an unsupported one.
     pub fn is_compatible(&self, others: &[Member]) -> bool {
-        let mut is_known = false;
+        let mut found_compatible = false;
         for member in others {
             let Some(text) = self.cluster_version(member) else { continue };
-            let newest = parse(version::CLUSTER).expect("a version of our own");
-            match parse(&text) {
-                Some(version) if version < OLDEST || version > newest => {
+            let newest = parse_version(version::CLUSTER).expect("our own cluster version is well formed");
+            match parse_version(&text) {
+                Some(version) if version < CLUSTER_VERSION_MIN || version > newest => {
                     let id = format!("{:x}", member.id);
                     if let Some(log) = self.log {
                         let msg = "cluster version of remote member is not compatible";
@@ -109,34 +113,34 @@ impl Asking<'_> {
                     }
                     return false;
                 }
-                Some(_) => is_known = true,
-                // Not decided yet.
+                Some(_) => found_compatible = true,
+                // The member reports `not_decided`, because the cluster has not chosen a version yet.
                 None => {}
             }
         }
-        is_known
+        found_compatible
     }
 
     fn cluster_version(&self, member: &Member) -> Option<String> {
-        member.peer_urls.iter().find_map(|url| {
-            let versions = Url::parse(url).and_then(|url| {
-                let page = Page::get(self.connect, &url, "/version", self.timeout);
-                let page = page.map_err(|error| error.to_string())?;
-                serde_json::from_slice::<Versions>(&page.body).map_err(|error| error.to_string())
-            });
-            match versions {
-                Ok(versions) => Some(versions.etcdcluster),
-                Err(error) => {
-                    let address = format!("{url}/version");
-                    self.warn("failed to reach the peer URL", &address, Some(member.id), &error);
-                    None
-                }
+        member.peer_urls.iter().find_map(|url| match self.versions(url) {
+            Ok(versions) => Some(versions.etcdcluster),
+            Err(error) => {
+                let address = format!("{url}/version");
+                self.warn("failed to reach the peer URL", &address, Some(member.id), &error);
+                None
             }
         })
     }
 
-    fn warn(&self, msg: &str, address: &str, member: Option<u64>, error: &str) {
+    fn versions(&self, url: &str) -> Result<Versions, PeerRequestError> {
+        let url = Url::parse(url).map_err(InvalidUrl::new)?;
+        let response = (self.http_get)(&url, "/version", self.timeout)?;
+        Ok(serde_json::from_slice(&response.body)?)
+    }
+
+    fn warn(&self, msg: &str, address: &str, member: Option<u64>, error: &PeerRequestError) {
         let Some(log) = self.log else { return };
+        let error = error.to_string();
         match member.map(|id| format!("{id:x}")) {
             Some(id) => log.warn(msg, &[("address", &address), ("remote-member-id", &id), ("error", &error)]),
             None => log.warn(msg, &[("address", &address), ("error", &error)]),
@@ -144,17 +148,17 @@ impl Asking<'_> {
     }
 }
 
-/// The least cluster version that etcd 3.6 works with.
-const OLDEST: (u64, u64, u64) = (3, 0, 0);
+/// The oldest cluster version that etcd 3.6 can join.
+const CLUSTER_VERSION_MIN: (u64, u64, u64) = (3, 0, 0);
 
-fn parse(version: &str) -> Option<(u64, u64, u64)> {
+fn parse_version(version: &str) -> Option<(u64, u64, u64)> {
     let mut numbers = version.split('.').map(|number| number.parse().ok());
     let version = (numbers.next()??, numbers.next()??, numbers.next()??);
     numbers.next().is_none().then_some(version)
 }
 
-/// As Go prints the cluster in etcd's error.
-impl fmt::Display for Remote {
+/// Formats the cluster as it appears in etcd's error message.
+impl fmt::Display for RemoteCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let members: Vec<String> = self
             .members
@@ -177,10 +181,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_read() {
-        assert_eq!(parse("3.6.0"), Some((3, 6, 0)));
+    fn only_three_part_versions_are_parsed() {
+        assert_eq!(parse_version("3.6.0"), Some((3, 6, 0)));
         for other in ["not_decided", "3.6", "3.6.0.1", ""] {
-            assert_eq!(parse(other), None, "{other}");
+            assert_eq!(parse_version(other), None, "{other}");
         }
     }
 }

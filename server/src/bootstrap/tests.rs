@@ -1,66 +1,62 @@
-//! First starts, from flags to an identity or a sentence.
+//! Tests of the first start, from command-line flags to an identity or an error.
 
-use std::io;
 use std::net::IpAddr;
 
-use super::fetch::Connection;
-use super::fetch::tests::Canned;
+use client::HttpResponse;
+
 use super::*;
-use crate::config::flags::Start;
-use crate::config::{self, Host, Loaded};
+use crate::config::flags::Invocation;
+use crate::config::{self, HostInfo, Loaded};
 
-/// What other members answer: a URL with its path, headers and body.
-type Pages<'a> = &'a [(&'a str, &'a str, &'a str)];
+type Headers<'a> = &'a [(&'a str, &'a str)];
 
-fn planned_among(pages: Pages<'_>, line: &str) -> Result<(Identity, Vec<Member>), Failure> {
+/// The responses of other members, as `(URL with path, headers, body)`.
+type Responses<'a> = &'a [(&'a str, Headers<'a>, &'a str)];
+
+fn plan_with_peers(responses: Responses<'_>, line: &str) -> Result<(Identity, Vec<Member>), Failure> {
     let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let read_file = |_: &str| Ok(Vec::new());
-    let start = Start { program: "kontiki", args: &args, env: &[], read_file: &read_file };
-    let Loaded::Serve(config) = config::load(&start, &Host::default()) else { panic!("{line}") };
+    let invocation = Invocation { program: "kontiki", args: &args, env: &[], read_file: &read_file };
+    let Loaded::Serve(config) = config::load(&invocation, &HostInfo::default()) else { panic!("{line}") };
     let resolve = |name: &str| match name {
         "a.example" => Ok(vec![IpAddr::from([10, 0, 0, 7])]),
-        _ => Err(format!("lookup {name}: no such host")),
+        _ => Err(LookupError::new(name, "no such host")),
     };
-    let connect = |url: &Url, _| -> io::Result<Box<dyn Connection>> {
-        let (asked, url) = (Vec::new(), url.as_str());
-        let pages =
-            pages.iter().filter_map(|(page, headers, body)| Some((page.strip_prefix(url)?, headers, body)));
-        let pages: Vec<(String, String)> = pages
-            .map(|(path, headers, body)| (path.to_owned(), format!("HTTP/1.0 200 OK\r\n{headers}\r\n{body}")))
-            .collect();
-        match pages.is_empty() {
-            true => Err(io::ErrorKind::ConnectionRefused.into()),
-            false => Ok(Box::new(Canned { asked, pages, answer: None })),
-        }
+    let http_get = |url: &Url, path: &str, _| -> Result<HttpResponse, PeerRequestError> {
+        let requested = format!("{url}{path}");
+        let Some(&(_, headers, body)) = responses.iter().find(|(url, ..)| *url == requested) else {
+            return Err(client::Error::Connect(io::ErrorKind::ConnectionRefused.into()).into());
+        };
+        let headers = headers.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
+        Ok(HttpResponse { status: 200, headers, body: body.to_owned().into() })
     };
     let look_up = |records: &str| match records {
         "_etcd-server._tcp.example.com" => Ok(vec![("a.example.".into(), 1), ("10.0.0.8".into(), 1)]),
-        _ => Err(format!("lookup {records}: no such host")),
+        _ => Err(LookupError::new(records, "no such host")),
     };
-    let log = Logger::open(&crate::telemetry::logging::Options { outputs: Vec::new(), ..Default::default() })
-        .unwrap();
-    plan(&config, Outside { resolve: &resolve, connect: &connect, look_up: &look_up, log: &log })
+    let log = Logger::open(&logging::Options { outputs: Vec::new(), ..Default::default() }).unwrap();
+    plan(&config, BootstrapIo { resolve: &resolve, http_get: &http_get, look_up: &look_up, log: &log })
 }
 
-fn planned(line: &str) -> Result<Identity, Failure> {
-    planned_among(&[], line).map(|(identity, _)| identity)
+fn plan_alone(line: &str) -> Result<Identity, Failure> {
+    plan_with_peers(&[], line).map(|(identity, _)| identity)
 }
 
 #[test]
-fn ids_are_those_of_etcd() {
-    // Seen: one member at http://127.0.0.1:22001 with the default token.
+fn member_and_cluster_ids_match_etcd() {
+    // Recorded from etcd with one member at `http://127.0.0.1:22001` and the default token.
     let urls = "--initial-advertise-peer-urls=http://127.0.0.1:22001";
-    let one = planned(&format!("--name=a {urls}")).unwrap();
+    let one = plan_alone(&format!("--name=a {urls}")).unwrap();
     assert_eq!((one.member_id, one.cluster_id), (0xbe2d219f31d83897, 0xbe8a890b9c0f3327));
-    // A bare `etcd` logs these.
-    let bare = planned("").unwrap();
+    // etcd logs these IDs when it is started without flags.
+    let bare = plan_alone("").unwrap();
     assert_eq!(format!("{:x}", bare.member_id), "8e9e05c52164694d");
     assert_eq!(format!("{:x}", bare.cluster_id), "cdf818194e3a8c32");
 }
 
-/// The texts of etcd 3.6.16, seen.
+/// The expected messages were recorded from etcd 3.6.16.
 #[test]
-fn mistakes_are_told_in_etcds_words() {
+fn initial_cluster_errors_match_etcd() {
     let cases: &[(&str, &str)] = &[
         (
             "--initial-cluster=a=http://127.0.0.1:31002",
@@ -70,14 +66,14 @@ fn mistakes_are_told_in_etcds_words() {
         (
             "--initial-cluster=default=http://127.0.0.1:31002",
             "--initial-cluster has default=http://127.0.0.1:31002 but missing from \
-             --initial-advertise-peer-urls=http://localhost:2380 (resolved urls: \"http://localhost:2380\" != \
-             \"http://127.0.0.1:31002\")",
+             --initial-advertise-peer-urls=http://localhost:2380 (resolved urls: \"http://localhost:2380\" \
+             != \"http://127.0.0.1:31002\")",
         ),
         (
             "--initial-advertise-peer-urls=http://127.0.0.1:31002",
             "--initial-cluster has default=http://localhost:2380 but missing from \
-             --initial-advertise-peer-urls=http://127.0.0.1:31002 (resolved urls: \"http://127.0.0.1:31002\" != \
-             \"http://localhost:2380\")",
+             --initial-advertise-peer-urls=http://127.0.0.1:31002 (resolved urls: \
+             \"http://127.0.0.1:31002\" != \"http://localhost:2380\")",
         ),
         (
             "--initial-cluster=default=foo",
@@ -90,48 +86,50 @@ fn mistakes_are_told_in_etcds_words() {
         ),
     ];
     for (line, error) in cases {
-        let failure = planned(line).unwrap_err();
+        let failure = plan_alone(line).unwrap_err();
         assert_eq!((failure.error(), failure.last.level), (*error, Level::Fatal), "{line}");
     }
 }
 
 #[test]
-fn host_names_are_looked_up_except_localhost() {
+fn host_names_other_than_localhost_are_resolved() {
     let advertise = "--initial-advertise-peer-urls=http://a.example:1";
-    planned(&format!("{advertise} --initial-cluster=default=http://10.0.0.7:1")).unwrap();
-    let failure = planned(&format!("{advertise} --initial-cluster=default=http://b.example:1")).unwrap_err();
+    plan_alone(&format!("{advertise} --initial-cluster=default=http://10.0.0.7:1")).unwrap();
+    let failure =
+        plan_alone(&format!("{advertise} --initial-cluster=default=http://b.example:1")).unwrap_err();
     assert!(
         failure
             .error()
             .ends_with("(failed to resolve \"http://b.example:1\" (lookup b.example: no such host))")
     );
-    assert!(planned("--initial-cluster=default=http://127.0.0.1:2380").is_err());
+    assert!(plan_alone("--initial-cluster=default=http://127.0.0.1:2380").is_err());
 }
 
 #[test]
-fn forgotten_flags_are_hinted_at() {
-    let failure = planned("--initial-advertise-peer-urls=http://127.0.0.1:31002").unwrap_err();
+fn url_mismatch_hints_at_the_missing_flag() {
+    let failure = plan_alone("--initial-advertise-peer-urls=http://127.0.0.1:31002").unwrap_err();
     assert_eq!(failure.notes[0].msg, "forgot to set --initial-cluster?");
 }
 
-const OURS: &str = "Server: Kontiki\r\nX-Etcd-Cluster-Id: c1\r\n";
+const KONTIKI_HEADERS: Headers<'_> = &[("server", "Kontiki"), ("x-etcd-cluster-id", "c1")];
 const VERSION: &str = r#"{"etcdserver":"3.6.16","etcdcluster":"3.6.0","storage":"3.6.0"}"#;
 
-/// Member b, which is told of a.
-const B: &str = "--name=b --initial-advertise-peer-urls=http://10.0.0.2:1 --initial-cluster=a=http://10.0.0.1:1,b=http://10.0.0.2:1";
+/// The flags of member `b` in a cluster of `a` and `b`.
+const B: &str = "--name=b --initial-advertise-peer-urls=http://10.0.0.2:1 \
+                 --initial-cluster=a=http://10.0.0.1:1,b=http://10.0.0.2:1";
 
 #[test]
-fn a_member_that_ran_before_does_not_begin_again() {
-    let id = planned(B).unwrap().member_id;
-    let among = |headers: &str, client_urls: &str| {
+fn member_that_was_already_bootstrapped_is_rejected() {
+    let id = plan_alone(B).unwrap().member_id;
+    let plan_with = |headers: Headers<'_>, client_urls: &str| {
         let members = format!(r#"[{{"id":{id},"peerURLs":["http://10.0.0.2:1"],"name":"b"{client_urls}}}]"#);
-        planned_among(&[("http://10.0.0.1:1/members", headers, &members)], B)
+        plan_with_peers(&[("http://10.0.0.1:1/members", headers, &members)], B)
     };
-    let failure = among(OURS, r#","clientURLs":["http://10.0.0.2:2"]"#).unwrap_err();
+    let failure = plan_with(KONTIKI_HEADERS, r#","clientURLs":["http://10.0.0.2:2"]"#).unwrap_err();
     assert_eq!(failure.error(), format!("member {id:x} has already been bootstrapped"));
-    // Not started yet, as everybody else of a new cluster.
-    assert_eq!(among(OURS, "").unwrap(), (planned(B).unwrap(), Vec::new()));
-    let failure = among("X-Etcd-Cluster-Id: c1\r\n", "").unwrap_err();
+    // A member without client URLs has never started, which is normal in a new cluster.
+    assert_eq!(plan_with(KONTIKI_HEADERS, "").unwrap(), (plan_alone(B).unwrap(), Vec::new()));
+    let failure = plan_with(&[("x-etcd-cluster-id", "c1")], "").unwrap_err();
     assert!(
         failure.error().starts_with("http://10.0.0.1:1 is a member of an etcd cluster"),
         "{}",
@@ -139,56 +137,65 @@ fn a_member_that_ran_before_does_not_begin_again() {
     );
 }
 
-fn joined(members: &str, version: &str) -> Result<(Identity, Vec<Member>), String> {
-    let pages: Pages<'_> =
-        &[("http://10.0.0.1:1/members", OURS, members), ("http://10.0.0.1:1/version", OURS, version)];
-    planned_among(pages, &format!("{B} --initial-cluster-state=existing"))
+fn join(members: &str, version: &str) -> Result<(Identity, Vec<Member>), String> {
+    let responses: Responses<'_> = &[
+        ("http://10.0.0.1:1/members", KONTIKI_HEADERS, members),
+        ("http://10.0.0.1:1/version", KONTIKI_HEADERS, version),
+    ];
+    plan_with_peers(responses, &format!("{B} --initial-cluster-state=existing"))
         .map_err(|failure| failure.error().to_owned())
 }
 
 #[test]
-fn whoever_joins_takes_its_id_from_the_others() {
-    let members = r#"[{"id":18,"peerURLs":["http://10.0.0.2:1"]},{"id":17,"peerURLs":["http://10.0.0.1:1"],"name":"a","clientURLs":["http://10.0.0.1:2"]}]"#;
-    let (identity, others) = joined(members, VERSION).unwrap();
+fn joining_member_gets_its_id_from_the_running_cluster() {
+    let members = concat!(
+        r#"[{"id":18,"peerURLs":["http://10.0.0.2:1"]},"#,
+        r#"{"id":17,"peerURLs":["http://10.0.0.1:1"],"name":"a","clientURLs":["http://10.0.0.1:2"]}]"#
+    );
+    let (identity, others) = join(members, VERSION).unwrap();
     assert_eq!(identity, Identity { cluster_id: 0xc1, member_id: 18, founders: Vec::new() });
-    // It answers them before it has heard from the leader who they are.
+    // The new member needs this list to respond to its peers before the leader has sent it the membership.
     let others: Vec<_> = others.iter().map(|other| (other.id, other.peer_urls.join(" "))).collect();
     assert_eq!(others, [(17, "http://10.0.0.1:1".to_owned())]);
     assert_eq!(
-        joined(members, &VERSION.replace("3.6.0", "3.7.0")),
+        join(members, &VERSION.replace("3.6.0", "3.7.0")),
         Err("incompatible with current running cluster".into())
     );
-    assert_eq!(joined(members, "{}"), Err("incompatible with current running cluster".into()));
+    assert_eq!(join(members, "{}"), Err("incompatible with current running cluster".into()));
     let two = members.replace(r#""peer"#, r#""isLearner":true,"peer"#);
-    assert_eq!(joined(&two, VERSION), Err("membership: too many learner members in cluster".into()));
+    assert_eq!(join(&two, VERSION), Err("membership: too many learner members in cluster".into()));
 }
 
-/// The sentences of etcd 3.6.16, seen.
+/// The expected messages were recorded from etcd 3.6.16.
 #[test]
-fn a_member_that_was_not_added_cannot_join() {
+fn member_that_was_not_added_cannot_join() {
     let alone =
         r#"[{"id":17,"peerURLs":["http://10.0.0.1:1"],"name":"a","clientURLs":["http://10.0.0.1:2"]}]"#;
-    let error = "error validating peerURLs {ClusterID:c1 Members:[&{ID:11 RaftAttributes:{PeerURLs:[http://10.0.0.1:1] IsLearner:false} Attributes:{Name:a ClientURLs:[http://10.0.0.1:2]}}] RemovedMemberIDs:[]}: member count is unequal";
-    assert_eq!(joined(alone, VERSION), Err(error.into()));
+    let error = "error validating peerURLs {ClusterID:c1 Members:[&{ID:11 \
+                 RaftAttributes:{PeerURLs:[http://10.0.0.1:1] IsLearner:false} Attributes:{Name:a \
+                 ClientURLs:[http://10.0.0.1:2]}}] RemovedMemberIDs:[]}: member count is unequal";
+    assert_eq!(join(alone, VERSION), Err(error.into()));
     let other = alone.replace("}]", r#"},{"id":18,"peerURLs":["http://10.0.0.3:1"]}]"#);
-    let error = joined(&other, VERSION).unwrap_err();
-    let expected = "PeerURLs: no match found for existing member (12, [http://10.0.0.3:1]), last resolver error (resolved urls: \"http://10.0.0.3:1\" != \"http://10.0.0.2:1\")";
+    let error = join(&other, VERSION).unwrap_err();
+    let expected = "PeerURLs: no match found for existing member (12, [http://10.0.0.3:1]), last resolver \
+                    error (resolved urls: \"http://10.0.0.3:1\" != \"http://10.0.0.2:1\")";
     assert!(error.ends_with(expected), "{error}");
-    let failure = planned("--initial-cluster-state=existing").unwrap_err();
-    let error = "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs";
+    let failure = plan_alone("--initial-cluster-state=existing").unwrap_err();
+    let error = "cannot fetch cluster info from peer urls: could not retrieve cluster information from the \
+                 given URLs";
     assert_eq!(failure.error(), error);
 }
 
 #[test]
-fn members_of_the_dns_have_no_names_yet() {
+fn members_discovered_through_dns_have_no_names() {
     let discovered = |name: &str, url: &str| {
-        planned(&format!("--name={name} --initial-advertise-peer-urls={url} --discovery-srv=example.com"))
+        plan_alone(&format!("--name={name} --initial-advertise-peer-urls={url} --discovery-srv=example.com"))
     };
     let (a, b) =
         (discovered("a", "http://a.example:1").unwrap(), discovered("b", "http://10.0.0.8:1").unwrap());
     assert_eq!((a.cluster_id, &a.founders), (b.cluster_id, &b.founders));
     assert_ne!(a.member_id, b.member_id);
-    assert!(a.founders.iter().all(|founder| founder.name.is_empty() && founder.peer_urls.len() == 1));
+    assert!(a.founders.iter().all(|member| member.name.is_empty() && member.peer_urls.len() == 1));
     let failure = discovered("c", "http://10.0.0.9:1").unwrap_err();
     assert_eq!(
         failure.error(),

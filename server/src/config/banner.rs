@@ -1,18 +1,19 @@
-//! The line `starting an etcd server`: what a start was configured with, under etcd's names.
+//! The log message `starting an etcd server`, which records the configuration at startup.
 //!
-//! Scripts look for single fields of it. Fields of things that do not exist here are left out.
+//! The field names are etcd's, because scripts search for individual fields. Fields for features that Kontiki
+//! does not have are omitted.
 
 use super::settings::{Allowed, AutoCompaction, ClusterState, Config};
 use crate::telemetry::logging::{Logger, Value};
 use crate::version;
 
 impl Config {
-    /// Logs the line. `member_initialized` says whether the data directory held a member already.
+    /// Logs the configuration. `member_initialized` is true if the data directory already held a member.
     pub fn log_start(&self, log: &Logger, member_initialized: bool) {
         let (mode, retention) = match self.auto_compaction {
             AutoCompaction::Off => ("periodic", "0s".to_owned()),
-            AutoCompaction::Periodic(span) => {
-                ("periodic", net::gocompat::duration::GoDuration::from(span).to_string())
+            AutoCompaction::Periodic(duration) => {
+                ("periodic", net::gocompat::duration::GoDuration::from(duration).to_string())
             }
             AutoCompaction::Revision(count) => ("revision", count.to_string()),
         };
@@ -62,7 +63,7 @@ impl Config {
 }
 
 impl Allowed {
-    /// The list as it was given.
+    /// Returns the list in the form in which it is given on the command line.
     fn names(&self) -> Vec<String> {
         match self {
             Allowed::Any => vec!["*".to_owned()],

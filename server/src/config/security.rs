@@ -1,103 +1,114 @@
-//! What flags say about TLS: of clients, and of other members.
+//! The TLS settings for client connections and for peer connections.
 //!
-//! The conditions and sentences are those of etcd's `configurePeerListeners` and `configureClientListeners`
-//! (`embed/etcd.go`) and of `TLSInfo` (`client/pkg/transport/listener.go`). Files are not read here.
+//! The checks and their messages come from etcd's `configurePeerListeners` and `configureClientListeners`
+//! (`embed/etcd.go`) and from `TLSInfo` (`client/pkg/transport/listener.go`). This module only records file
+//! names; `crate::tls` reads the files.
 
 use std::fmt;
 use std::path::PathBuf;
 
+use net::gocompat::url::{Scheme, Url};
 use net::tls::protocol::{Protocol, Wishes};
 use net::tls::verifier::Allowed;
 
-use super::check;
-use crate::config::flags::{Given, Note};
+use super::error::ConfigError;
+use super::flags::{DeferredLog, FlagValues};
+use super::support;
 use crate::telemetry::logging::Level;
-use net::gocompat::url::{Scheme, Url};
 
-/// TLS of one kind of connection. A text that is empty names no file.
+/// The TLS settings for one kind of connection, like etcd's `TLSInfo`. An empty path means no file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Security {
-    /// What listeners show.
+    /// The certificate that listeners present.
     pub cert_file: String,
-    /// Its key.
+    /// The private key for `cert_file`.
     pub key_file: String,
-    /// What diallers show; if it is not given, the same as listeners.
+    /// The certificate presented on outgoing connections. If it is empty, `cert_file` is used.
     pub client_cert_file: String,
-    /// Its key.
+    /// The private key for `client_cert_file`.
     pub client_key_file: String,
-    /// Who vouches for the other side. A listener that is given one demands a certificate.
+    /// The CAs that the other side's certificate must chain to. Setting this makes listeners require a client
+    /// certificate.
     pub trusted_ca_file: String,
-    /// Certificates that are taken back.
+    /// The certificate revocation list that listeners check.
     pub crl_file: String,
-    /// Whether listeners demand a certificate.
+    /// Whether listeners require a client certificate even if `trusted_ca_file` is not set.
     pub client_cert_auth: bool,
-    /// Names that the other side's certificate must have one of.
+    /// The common names or host names of which the other side's certificate must have one.
     pub allowed: Allowed,
-    /// Whether the other side's address may differ from what its certificate says. Clients' always may.
+    /// Whether listeners accept a connection whose source address does not match the subject alternative
+    /// names (SANs) of its certificate. This is always true for client listeners.
     pub skip_client_san_verification: bool,
-    /// Whether diallers take any certificate.
+    /// Whether outgoing connections accept any server certificate.
     pub skip_server_verification: bool,
-    /// To be made at the start, if no other certificate is given.
-    pub own: Option<OwnCertificate>,
+    /// The certificate to generate at startup, if automatic TLS is on and no certificate is configured.
+    pub self_signed: Option<SelfSignedCert>,
 }
 
-/// A certificate that the server makes for itself.
+/// The parameters of a self-signed certificate for `--auto-tls` or `--peer-auto-tls`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OwnCertificate {
-    /// Its directory.
+pub struct SelfSignedCert {
+    /// The directory that holds the certificate and its key.
     pub dir: PathBuf,
-    /// Hosts it is for.
+    /// The host names and IP addresses that the certificate is valid for.
     pub hosts: Vec<String>,
-    /// Years it is valid; at least 1.
+    /// The validity period in years, at least 1.
     pub years: u64,
 }
 
 impl Security {
-    /// Whether listeners have nothing to show.
+    /// Returns true if listeners have no certificate to present.
     pub fn is_empty(&self) -> bool {
-        self.cert_file.is_empty() && self.key_file.is_empty() && self.own.is_none()
+        self.cert_file.is_empty() && self.key_file.is_empty() && self.self_signed.is_none()
     }
 
-    /// Whether listeners demand a certificate.
-    pub fn demands_certificate(&self) -> bool {
+    /// Returns true if listeners require a client certificate.
+    pub fn requires_client_cert(&self) -> bool {
         self.client_cert_auth || !self.trusted_ca_file.is_empty()
     }
 }
 
-/// As etcd shows it in its log.
+/// Formats the settings as etcd does in the log field `tls-info`.
 impl fmt::Display for Security {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Security { cert_file, key_file, client_cert_file, client_key_file, .. } = self;
         write!(
             f,
-            "cert = {cert_file}, key = {key_file}, client-cert={client_cert_file}, client-key={client_key_file}, \
-             trusted-ca = {}, client-cert-auth = {}, crl-file = {}",
+            "cert = {cert_file}, key = {key_file}, client-cert={client_cert_file}, \
+             client-key={client_key_file}, trusted-ca = {}, client-cert-auth = {}, crl-file = {}",
             self.trusted_ca_file, self.client_cert_auth, self.crl_file
         )
     }
 }
 
-/// TLS of members, then of clients, as etcd goes through them.
-pub(super) fn both(
-    given: &Given,
+/// Returns the allowed TLS versions and cipher suites, the peer settings, and the client settings. They are
+/// validated in that order, as in etcd.
+pub(super) fn tls_settings(
+    values: &FlagValues,
     data_dir: &str,
-    notes: &mut Vec<Note>,
-) -> Result<(Protocol, Security, Security), String> {
-    let suites = given.list("cipher-suites");
-    let [min, max] = ["tls-min-version", "tls-max-version"].map(|name| given.text(name).to_owned());
-    let (protocol, lacking) = Protocol::new(&Wishes { suites, min, max })?;
-    if !lacking.is_empty() {
-        let msg = "some cipher suites are not offered: they have no forward secrecy, or a cipher that is broken in parts";
-        notes.push(Note::new(Level::Warn, msg).with("cipher-suites", lacking));
+    notes: &mut Vec<DeferredLog>,
+) -> Result<(Protocol, Security, Security), ConfigError> {
+    let suites = values.list("cipher-suites");
+    let [min, max] = ["tls-min-version", "tls-max-version"].map(|name| values.text(name).to_owned());
+    let (protocol, unsupported) = Protocol::new(&Wishes { suites, min, max })
+        .map_err(|error| ConfigError::InvalidCipherSuites(error.to_string()))?;
+    if !unsupported.is_empty() {
+        let msg = "some of the configured cipher suites are not supported and will not be offered, because \
+                   they lack forward secrecy or use a weak cipher";
+        notes.push(DeferredLog::new(Level::Warn, msg).with("cipher-suites", unsupported));
     }
-    let peers = of_peers(given, data_dir, notes)?;
-    let clients = of_clients(given, data_dir, notes)?;
+    let peers = peer_settings(values, data_dir, notes)?;
+    let clients = client_settings(values, data_dir, notes)?;
     Ok((protocol, peers, clients))
 }
 
-fn of_peers(given: &Given, data_dir: &str, notes: &mut Vec<Note>) -> Result<Security, String> {
-    let text = |name| given.text(name).to_owned();
-    let urls = check::urls_or_default(given, "listen-peer-urls");
+fn peer_settings(
+    values: &FlagValues,
+    data_dir: &str,
+    notes: &mut Vec<DeferredLog>,
+) -> Result<Security, ConfigError> {
+    let text = |name| values.text(name).to_owned();
+    let urls = values.urls_or_default("listen-peer-urls");
     let mut security = Security {
         cert_file: text("peer-cert-file"),
         key_file: text("peer-key-file"),
@@ -105,38 +116,42 @@ fn of_peers(given: &Given, data_dir: &str, notes: &mut Vec<Note>) -> Result<Secu
         client_key_file: text("peer-client-key-file"),
         trusted_ca_file: text("peer-trusted-ca-file"),
         crl_file: text("peer-crl-file"),
-        client_cert_auth: given.bool("peer-client-cert-auth"),
-        allowed: allowed(given, "peer-cert-allowed-cn", "peer-cert-allowed-hostname")?,
-        skip_client_san_verification: given
-            .bool(super::support::current(given, "peer-skip-client-san-verification")),
+        client_cert_auth: values.bool("peer-client-cert-auth"),
+        allowed: allowed_names(values, "peer-cert-allowed-cn", "peer-cert-allowed-hostname")?,
+        skip_client_san_verification: values
+            .bool(support::effective_name(values, "peer-skip-client-san-verification")),
         ..Security::default()
     };
-    if given.bool("peer-auto-tls") {
-        make_own(&mut security, given, "peer", data_dir, &urls, notes)?;
+    if values.bool("peer-auto-tls") {
+        enable_auto_tls(&mut security, values, "peer", data_dir, &urls, notes)?;
     }
     for url in urls.iter().filter(|url| url.scheme() == Scheme::Http) {
-        let mut warn = |msg: &str| notes.push(Note::new(Level::Warn, msg).with("peer-url", url.as_str()));
+        let mut warn =
+            |msg: &str| notes.push(DeferredLog::new(Level::Warn, msg).with("peer-url", url.as_str()));
         if !security.is_empty() {
             warn("scheme is HTTP while key and cert files are present; ignoring key and cert files");
         }
         if security.client_cert_auth {
             warn(
-                "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for this URL",
+                "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for \
+                 this URL",
             );
         }
     }
-    match secure(&urls) {
-        Some(url) if security.is_empty() => {
-            Err(format!("cannot listen on TLS for {}: KeyFile and CertFile are not presented", url.address()))
-        }
-        _ => complete(security),
+    match first_secure_url(&urls) {
+        Some(url) if security.is_empty() => Err(ConfigError::PeerCertMissing(url.address().to_owned())),
+        _ => check_key_pairs(security),
     }
 }
 
-fn of_clients(given: &Given, data_dir: &str, notes: &mut Vec<Note>) -> Result<Security, String> {
-    let text = |name| given.text(name).to_owned();
-    let mut urls = check::urls_or_default(given, "listen-client-urls");
-    urls.extend(given.urls("listen-client-http-urls"));
+fn client_settings(
+    values: &FlagValues,
+    data_dir: &str,
+    notes: &mut Vec<DeferredLog>,
+) -> Result<Security, ConfigError> {
+    let text = |name| values.text(name).to_owned();
+    let mut urls = values.urls_or_default("listen-client-urls");
+    urls.extend(values.urls("listen-client-http-urls"));
     let mut security = Security {
         cert_file: text("cert-file"),
         key_file: text("key-file"),
@@ -144,53 +159,53 @@ fn of_clients(given: &Given, data_dir: &str, notes: &mut Vec<Note>) -> Result<Se
         client_key_file: text("client-key-file"),
         trusted_ca_file: text("trusted-ca-file"),
         crl_file: text("client-crl-file"),
-        client_cert_auth: given.bool("client-cert-auth"),
-        allowed: allowed(given, "kontiki-client-cert-allowed-cn", "client-cert-allowed-hostname")?,
+        client_cert_auth: values.bool("client-cert-auth"),
+        allowed: allowed_names(values, "kontiki-client-cert-allowed-cn", "client-cert-allowed-hostname")?,
         skip_client_san_verification: true,
         ..Security::default()
     };
-    if given.bool("auto-tls") {
-        make_own(&mut security, given, "client", data_dir, &urls, notes)?;
+    if values.bool("auto-tls") {
+        enable_auto_tls(&mut security, values, "client", data_dir, &urls, notes)?;
     }
     for url in &urls {
         if !url.scheme().is_secure() {
             let mut warn =
-                |msg: &str| notes.push(Note::new(Level::Warn, msg).with("client-url", url.as_str()));
+                |msg: &str| notes.push(DeferredLog::new(Level::Warn, msg).with("client-url", url.as_str()));
             if !security.is_empty() {
                 warn(
-                    "scheme is http or unix while key and cert files are present; ignoring key and cert files",
+                    "scheme is http or unix while key and cert files are present; ignoring key and cert \
+                     files",
                 );
             }
             if security.client_cert_auth {
                 warn(
-                    "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL",
+                    "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth \
+                     for this URL",
                 );
             }
         } else if security.is_empty() {
-            return Err(format!(
-                "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
-            ));
+            return Err(ConfigError::ClientCertMissing(url.clone()));
         }
     }
-    let metrics = given.urls("listen-metrics-urls");
-    if secure(&metrics).is_some() && security.is_empty() {
-        return Err("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url"
-            .to_owned());
+    let metrics = values.urls("listen-metrics-urls");
+    if first_secure_url(&metrics).is_some() && security.is_empty() {
+        return Err(ConfigError::MetricsCertMissing);
     }
-    match secure(&urls).or(secure(&metrics)) {
-        Some(_) => complete(security),
-        // etcd looks no further at what it ignores.
+    match first_secure_url(&urls).or(first_secure_url(&metrics)) {
+        Some(_) => check_key_pairs(security),
+        // No listener uses TLS, so the settings are ignored without being validated, as in etcd.
         None => Ok(Security::default()),
     }
 }
 
-fn secure(urls: &[Url]) -> Option<&Url> {
+fn first_secure_url(urls: &[Url]) -> Option<&Url> {
     urls.iter().find(|url| url.scheme().is_secure())
 }
 
-/// Common names and host names exclude each other.
-fn allowed(given: &Given, names: &str, hosts: &str) -> Result<Allowed, String> {
-    let [names, hosts] = [names, hosts].map(|name| given.list(name));
+/// Reads the allowed common names and the allowed host names from the two given flags. At most one of the
+/// flags may be set.
+fn allowed_names(values: &FlagValues, names: &str, hosts: &str) -> Result<Allowed, ConfigError> {
+    let [names, hosts] = [names, hosts].map(|name| values.list(name));
     match (names.is_empty(), hosts.is_empty()) {
         (true, true) => Ok(Allowed::Anyone),
         (false, true) => Ok(Allowed::CommonNames(names)),
@@ -198,53 +213,50 @@ fn allowed(given: &Given, names: &str, hosts: &str) -> Result<Allowed, String> {
         (false, false) => {
             let quoted =
                 |list: &[String]| list.iter().map(|text| format!("{text:?}")).collect::<Vec<_>>().join(" ");
-            let (names, hosts) = (quoted(&names), quoted(&hosts));
-            Err(format!(
-                "AllowedCNs and AllowedHostnames are mutually exclusive (cns=[{names}], hostnames=[{hosts}])"
-            ))
+            Err(ConfigError::AllowedNamesConflict { names: quoted(&names), hosts: quoted(&hosts) })
         }
     }
 }
 
-/// `--auto-tls` and `--peer-auto-tls`.
-fn make_own(
+/// Applies `--auto-tls` or `--peer-auto-tls`. `role` is `client` or `peer`.
+fn enable_auto_tls(
     security: &mut Security,
-    given: &Given,
+    values: &FlagValues,
     role: &str,
     data_dir: &str,
     urls: &[Url],
-    notes: &mut Vec<Note>,
-) -> Result<(), String> {
+    notes: &mut Vec<DeferredLog>,
+) -> Result<(), ConfigError> {
     if !security.is_empty() {
-        notes.push(Note::new(Level::Warn, format!("ignoring {role} auto TLS since certs given")));
+        notes.push(DeferredLog::new(Level::Warn, format!("ignoring {role} auto TLS since certs given")));
         return Ok(());
     }
-    let years = given.uint("self-signed-cert-validity");
+    let years = values.uint("self-signed-cert-validity");
     if years == 0 {
-        return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
+        return Err(ConfigError::ZeroCertValidity);
     }
     let dir = PathBuf::from(data_dir).join("fixtures").join(role);
     let hosts = urls.iter().map(|url| url.host().to_owned()).collect();
-    // As in etcd, nothing but the certificate is left of the rest.
+    // As in etcd, automatic TLS discards the other TLS settings.
     *security = Security {
-        own: Some(OwnCertificate { dir, hosts, years }),
+        self_signed: Some(SelfSignedCert { dir, hosts, years }),
         skip_client_san_verification: security.skip_client_san_verification,
         ..Security::default()
     };
     Ok(())
 }
 
-/// Certificates come with their keys.
-fn complete(security: Security) -> Result<Security, String> {
+/// Checks that each certificate is configured together with its key.
+fn check_key_pairs(security: Security) -> Result<Security, ConfigError> {
     let Security { cert_file, key_file, client_cert_file, client_key_file, .. } = &security;
     if cert_file.is_empty() != key_file.is_empty() {
-        return Err(format!("KeyFile and CertFile must both be present[key: {key_file}, cert: {cert_file}]"));
+        return Err(ConfigError::UnpairedCert { key: key_file.clone(), cert: cert_file.clone() });
     }
     if client_cert_file.is_empty() != client_key_file.is_empty() {
-        return Err(format!(
-            "ClientKeyFile and ClientCertFile must both be present or both absent: key: {client_key_file}, cert: \
-             {client_cert_file}]"
-        ));
+        return Err(ConfigError::UnpairedClientCert {
+            key: client_key_file.clone(),
+            cert: client_cert_file.clone(),
+        });
     }
     Ok(security)
 }

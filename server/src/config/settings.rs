@@ -1,214 +1,222 @@
-//! The settings themselves: what a checked configuration consists of.
+//! [`Config`], the types of its fields, and the facts about the host that go into it.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use client::{Credentials, Endpoint};
 use engine::replica::maintenance::corruption_check::Schedule;
+use net::gocompat::url::Url;
 use net::tls::protocol::Protocol;
 use tuning::profile::Driver;
 
-use super::{RUNNING, Security};
-use crate::config::flags::{Failure, Gate, Note};
+use super::flags::{DeferredLog, Failure, Gate};
+use super::security::Security;
 use crate::telemetry::logging::{self, Logger};
-use net::gocompat::url::Url;
 
-/// A checked configuration; only [`load`](super::load) makes one.
+/// The text of etcd's log message that lists the command-line arguments.
+pub(super) const RUNNING: &str = "Running: ";
+
+/// The facts about the host that affect the configuration.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HostInfo {
+    /// The source address of the host's default route. As in etcd, it is advertised instead of localhost
+    /// when a listener is bound to 0.0.0.0.
+    pub default_address: Option<IpAddr>,
+}
+
+/// A validated server configuration. It can be created only by [`load`](super::load).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
-    /// Name of this member.
+    /// The name of this member.
     pub name: String,
-    /// Data directory, as given or `<name>.etcd`.
+    /// The data directory: `--data-dir`, or `<name>.etcd` by default.
     pub data_dir: PathBuf,
-    /// Directory of the log when it lies elsewhere.
+    /// The WAL directory, if it is not in its default place inside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// Versions and cipher suites of TLS.
+    /// The allowed TLS versions and cipher suites.
     pub tls: Protocol,
-    /// Those suites by name, if any were named.
+    /// The cipher suites named by `--cipher-suites`. The list is empty if the flag is not set.
     pub cipher_suites: Vec<String>,
-    /// TLS of other members.
+    /// The TLS settings for peer connections.
     pub peer_security: Security,
-    /// TLS of clients; empty if no listener speaks it.
+    /// The TLS settings for client connections. They are empty if no client or metrics listener uses TLS.
     pub client_security: Security,
-    /// Where clients connect. Never empty.
+    /// The URLs on which the server listens for clients. The list is never empty.
     pub listen_client_urls: Vec<Url>,
-    /// Where HTTP clients connect, if not there.
+    /// The URLs on which the server listens for HTTP clients only. If the list is empty, HTTP is served on
+    /// `listen_client_urls`.
     pub listen_client_http_urls: Vec<Url>,
-    /// Where metrics and health are served besides.
+    /// Additional URLs that serve only metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
-    /// Where other members connect. Never empty.
+    /// The URLs on which the server listens for other members. The list is never empty.
     pub listen_peer_urls: Vec<Url>,
-    /// What clients are told to connect to.
+    /// The URLs that clients should use to reach this member.
     pub advertise_client_urls: Vec<Url>,
-    /// What other members are told to connect to; member ids are hashed from these.
+    /// The URLs that other members should use to reach this member. The member ID is a hash of them.
     pub initial_advertise_peer_urls: Vec<Url>,
-    /// `--initial-cluster`, to be read by [`bootstrap`](crate::bootstrap) when the data directory is fresh.
+    /// The effective `--initial-cluster`. [`bootstrap`](crate::bootstrap) parses it when the data directory
+    /// is new.
     pub initial_cluster: String,
-    /// Whether `--initial-cluster` was left to its default; only a hint in an error depends on it.
+    /// Whether `--initial-cluster` was not set. This affects only a hint in an error message.
     pub initial_cluster_is_default: bool,
-    /// Whether a fresh member starts a cluster or joins one.
+    /// Whether a member with a new data directory creates a cluster or joins one.
     pub initial_cluster_state: ClusterState,
-    /// How a fresh member finds the others, if `--initial-cluster` does not name them.
+    /// How a new member finds the other members, if `--initial-cluster` does not list them.
     pub discovery: Option<Discovery>,
-    /// Whether a member shall go on alone, without the others of its cluster.
+    /// Whether to remove all other members at startup and continue as a single-member cluster.
     pub force_new_cluster: bool,
-    /// Keeps clusters with equal URLs apart.
+    /// The token that is hashed into the IDs, so that clusters with the same URLs get different IDs.
     pub initial_cluster_token: String,
-    /// Whether changes of members are refused that would cost the quorum.
+    /// Whether to reject membership changes that would cause a loss of quorum.
     pub strict_reconfig_check: bool,
-    /// Whether a member asks before an election if it could win it.
+    /// Whether Raft runs a pre-vote round before it starts an election.
     pub pre_vote: bool,
-    /// Heartbeat interval; at least 1 ms.
+    /// The Raft heartbeat interval, at least 1 ms.
     pub heartbeat: Duration,
-    /// Election timeout; 5 heartbeats to 50 s.
+    /// The Raft election timeout, between 5 heartbeat intervals and 50 s.
     pub election: Duration,
-    /// Entries between snapshots in etcd; here a hint only.
+    /// The value of `--snapshot-count`, which in etcd is the number of entries between snapshots. Kontiki
+    /// only reports it.
     pub snapshot_count: u64,
-    /// Entries kept for followers that lag.
+    /// The maximum number of Raft entries that are kept for lagging followers.
     pub snapshot_catchup_entries: u64,
-    /// Bytes after which writes raise an alarm; `None` is no quota.
+    /// The data size in bytes at which the `NOSPACE` alarm is raised. `None` disables the quota.
     pub quota_backend_bytes: Option<u64>,
-    /// Operations of one transaction, at most.
+    /// The maximum number of operations in one transaction.
     pub max_txn_ops: u64,
-    /// Bytes of one request, at most.
+    /// The maximum size of one request in bytes.
     pub max_request_bytes: u64,
-    /// Streams of one connection, at most; `None` unless the flag was set.
+    /// The maximum number of concurrent streams per connection, or `None` if the flag was not set.
     pub max_concurrent_streams: Option<u32>,
-    /// gRPC keepalive.
+    /// The gRPC keepalive settings for client connections.
     pub keepalive: Keepalive,
-    /// Options of listening sockets.
+    /// The options of listening sockets.
     pub socket: SocketOptions,
-    /// Origins browsers may call from.
+    /// The origins from which browsers may send cross-origin requests.
     pub cors: Allowed,
-    /// Host names plain HTTP requests may name.
+    /// The values of the `Host` header that are accepted in HTTP requests without TLS.
     pub host_whitelist: Allowed,
-    /// Whether JSON is served under `/v3`.
+    /// Whether the JSON gateway is served under `/v3`.
     pub enable_grpc_gateway: bool,
-    /// Whether profiles are served.
+    /// The value of `--enable-pprof`. Profiling endpoints are not implemented.
     pub enable_pprof: bool,
-    /// Detail of the metrics.
+    /// The level of detail of the exported metrics.
     pub metrics: MetricsDetail,
-    /// Automatic compaction.
+    /// The automatic compaction policy.
     pub auto_compaction: AutoCompaction,
-    /// Revisions one step of a compaction drops.
+    /// The value of `--compaction-batch-limit`, in revisions, with 0 replaced by etcd's default.
     pub compaction_batch_limit: u64,
-    /// Time between progress notifications of an idle watch; at least 100 ms.
+    /// The interval between progress notifications on an idle watch, at least 100 ms.
     pub watch_progress_notify_interval: Duration,
-    /// Applies that take longer are warned of.
+    /// A warning is logged for requests that take longer than this to apply.
     pub warning_apply_duration: Duration,
-    /// Unary requests that take longer are warned of.
+    /// A warning is logged for unary requests that take longer than this.
     pub warning_unary_request_duration: Duration,
-    /// When the leader compares what members store.
+    /// How often the leader compares the members' data hashes to detect corruption.
     pub comparisons: Schedule,
-    /// Whether a member compares its data with that of the others before it serves.
+    /// Whether a member compares its data hash with the other members before it serves clients.
     pub initial_corrupt_check: bool,
-    /// Learners in the cluster, at most.
+    /// The maximum number of learners in the cluster.
     pub max_learners: i64,
-    /// Kind of auth token, and its options.
+    /// The type of authentication token, `simple` or `jwt`, followed by its comma-separated options.
     pub auth_token: String,
-    /// Cost of hashing passwords, 4 to 31.
+    /// The bcrypt cost for hashing passwords, from 4 to 31.
     pub bcrypt_cost: u32,
-    /// Life of an unused auth token.
+    /// The time after which an unused authentication token expires.
     pub auth_token_ttl: Duration,
-    /// Feature gates by name, all of them.
+    /// Every feature gate, sorted by name, with whether it is enabled.
     pub feature_gates: Vec<(Gate, bool)>,
-    /// Whether nothing is ever synced to disk.
+    /// Whether to skip syncing to disk, so that a crash can lose acknowledged writes.
     pub unsafe_no_fsync: bool,
-    /// The driver that must carry sockets and files; without one the host decides.
+    /// The I/O backend that must be used, or `None` to choose one that works on the host.
     pub driver: Option<Driver>,
-    /// Cores that serve clients, that of the log included; none is the host's choice.
+    /// The number of threads that serve clients, including the replica thread, or `None` to choose according
+    /// to the host.
     pub executors: Option<usize>,
-    /// How log writes become durable.
+    /// How WAL writes are made durable.
     pub log_mode: LogMode,
-    /// Applied entries after which a checkpoint is due.
+    /// The number of applied entries after which a checkpoint is due.
     pub checkpoint_entries: u64,
-    /// Where to note all disk operations; for tests.
+    /// For tests: the file in which all disk operations are recorded.
     pub record_disk: Option<PathBuf>,
-    /// How long every cold read waits; for tests.
+    /// For tests: a delay added to every read that misses the cache.
     pub stall_reads: Duration,
-    /// The server's own log lines.
+    /// The level, format and outputs of the server's log.
     pub log: logging::Options,
-    /// What there is to log about all this, in order.
-    pub notes: Vec<Note>,
+    /// Messages produced while loading the configuration, to be logged in order once the logger is open.
+    pub notes: Vec<DeferredLog>,
 }
 
-/// What a fresh member does.
+/// The value of `--initial-cluster-state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
-    /// It starts a cluster.
+    /// The member is one of the initial members of a new cluster.
     New,
-    /// It joins one.
+    /// The member joins a cluster that is already running.
     Existing,
 }
 
-/// How the members of a new cluster find each other.
+/// The mechanism by which the members of a new cluster find each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Discovery {
-    /// By the DNS.
+    /// The members are listed in DNS SRV records.
     Srv(SrvDiscovery),
-    /// At an etcd.
-    Registry(Registry),
+    /// The members register with a v3 discovery service.
+    V3(V3Discovery),
 }
 
-/// Members named by SRV records.
+/// The settings for DNS discovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SrvDiscovery {
-    /// The domain.
+    /// The domain under which the SRV records are looked up.
     pub domain: String,
-    /// Suffix of the service's name.
+    /// The suffix of the service name, from `--discovery-srv-name`.
     pub service: Option<String>,
 }
 
-/// An etcd where members register.
+/// The settings for v3 discovery, in which the members register with an existing etcd cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Registry {
-    /// The cluster's name there.
+pub struct V3Discovery {
+    /// The token that identifies the new cluster at the discovery service.
     pub token: String,
-    /// Where it is.
+    /// The endpoints of the discovery service.
     pub endpoints: Vec<Endpoint>,
-    /// For those that are secure.
+    /// The TLS settings for secure endpoints.
     pub security: Box<Security>,
-    /// How long a call may take.
+    /// The timeout of one request to one endpoint.
     pub timeout: Duration,
-    /// Name and password.
-    pub user: Option<(String, String)>,
+    /// The user to authenticate as, if any.
+    pub credentials: Option<Credentials>,
 }
 
-/// One way to a [`Registry`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Endpoint {
-    /// `host:port`.
-    pub address: String,
-    /// Whether TLS is spoken.
-    pub is_secure: bool,
-}
-
-/// gRPC keepalive of client connections.
+/// The gRPC keepalive settings for client connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keepalive {
-    /// Least time between a client's pings.
+    /// The minimum time that a client must wait between its pings.
     pub min_time: Duration,
-    /// Time between pings to a client; `None` is never.
+    /// The interval between the server's pings to a client. `None` disables them.
     pub interval: Option<Duration>,
-    /// Time a client has to answer; `None` is for ever.
+    /// The time that a client has to acknowledge a ping. `None` means no limit.
     pub timeout: Option<Duration>,
 }
 
-/// Options of listening sockets.
+/// The options of listening sockets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SocketOptions {
-    /// `SO_REUSEPORT`.
+    /// Whether to set `SO_REUSEPORT`.
     pub reuse_port: bool,
-    /// `SO_REUSEADDR`.
+    /// Whether to set `SO_REUSEADDR`.
     pub reuse_address: bool,
 }
 
-/// A white list.
+/// A list of accepted origins or host names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Allowed {
-    /// `*`, or nothing said.
+    /// Every name is accepted. This is the result of `*` or an empty list.
     Any,
-    /// These, sorted.
+    /// Only the listed names are accepted. The list is sorted.
     Only(Vec<String>),
 }
 
@@ -220,7 +228,7 @@ impl Allowed {
         }
     }
 
-    /// Whether `name` is on it.
+    /// Returns true if `name` is accepted.
     pub fn allows(&self, name: &str) -> bool {
         match self {
             Allowed::Any => true,
@@ -229,61 +237,73 @@ impl Allowed {
     }
 }
 
-/// Detail of the metrics.
+/// The value of `--metrics`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricsDetail {
-    /// Without histograms of gRPC handling times.
+    /// All metrics except the histograms of gRPC handling time.
     Basic,
-    /// With them.
+    /// All metrics, including the histograms of gRPC handling time.
     Extensive,
 }
 
-/// Automatic compaction.
+/// The automatic compaction policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// None.
+    /// Automatic compaction is disabled.
     Off,
-    /// What is older than this goes.
+    /// Revisions older than this duration are compacted.
     Periodic(Duration),
-    /// All but so many revisions go.
+    /// This many of the latest revisions are kept, and older ones are compacted.
     Revision(u64),
 }
 
-/// How log writes become durable.
+/// The way in which WAL writes are made durable (`--kontiki-log-mode`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogMode {
-    /// As the disk's measurement says.
+    /// The mode is chosen by measuring the disk at startup.
     Auto,
-    /// `O_DSYNC` writes, several at a time.
+    /// The WAL is written with `O_DSYNC`, and several writes may be in flight.
     Dsync,
-    /// One write, then `fdatasync`.
+    /// Each write is followed by `fdatasync`.
     Fdatasync,
 }
 
 impl Config {
-    /// The logger this configuration asks for. On failure, what to log to the default one before ending with
-    /// status 1.
+    /// Opens the logger that this configuration describes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a log output cannot be opened. The caller should report the error by other means and exit
+    /// with status 1.
     pub fn open_log(&self) -> Result<Logger, Failure> {
         Logger::open(&self.log).map_err(|error| {
-            let running = self.notes.iter().filter(|note| note.msg == RUNNING).cloned().collect();
-            Failure::verify(running, error)
+            let running = self.notes.iter().filter(|entry| entry.msg == RUNNING).cloned().collect();
+            Failure::verify(running, error.to_string())
         })
     }
 
-    /// Whether a feature gate, one of the table, is on.
+    /// Returns true if the feature gate `name` is enabled.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `name` is not in [`GATES`](super::flags::GATES).
     pub fn has_gate(&self, name: &str) -> bool {
-        let (_, on) =
-            self.feature_gates.iter().find(|(gate, _)| gate.name == name).expect("a gate of the table");
+        let (_, on) = self
+            .feature_gates
+            .iter()
+            .find(|(gate, _)| gate.name == name)
+            .expect("the feature gate is listed in GATES");
         *on
     }
 
-    /// How long a request may wait for the cluster: etcd's `ReqTimeout`.
+    /// Returns how long a request may wait for the cluster. This is etcd's `ReqTimeout`.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election
     }
 
-    /// Election timeout in heartbeats, at least 5.
+    /// Returns the election timeout as a number of heartbeat intervals, which is at least 5.
     pub fn election_ticks(&self) -> u32 {
-        u32::try_from(self.election.as_millis() / self.heartbeat.as_millis()).expect("both are at most 50000")
+        u32::try_from(self.election.as_millis() / self.heartbeat.as_millis())
+            .expect("the election timeout is at most 50000 ms")
     }
 }

@@ -1,60 +1,55 @@
-//! What this server makes of flags that name things it lacks, and of older spellings.
+//! Handling of deprecated flags, and of flags for features that Kontiki does not implement.
+//!
+//! Each flag's [`Support`] level in the flag table decides whether it is mapped to a newer flag, accepted
+//! with a log message, or rejected.
 
 use std::collections::BTreeMap;
 
-use crate::config::flags::{Flag, Given, Note, SECTIONS, Support};
+use super::error::ConfigError;
+use super::flags::{DeferredLog, Flag, FlagValues, Support, all_flags, gate_enabled};
 use crate::telemetry::logging::Level;
 
-/// Gates that change something, and those that stand for them.
-const GATES_BUILT: [&str; 4] = ["AllAlpha", "CompactHashCheck", "InitialCorruptCheck", "LeaseCheckpoint"];
+/// The feature gates that have an effect in Kontiki. `AllAlpha` is included because it enables the others.
+const IMPLEMENTED_GATES: [&str; 4] =
+    ["AllAlpha", "CompactHashCheck", "InitialCorruptCheck", "LeaseCheckpoint"];
 
-/// The longest request that may be allowed: a connection may hold 64 MiB.
+/// The upper limit of `--max-request-bytes`. It follows from the 64 MiB that one connection may buffer.
 const REQUEST_BYTES_MAX: u64 = 48 << 20;
 
-fn rows() -> impl Iterator<Item = &'static Flag> {
-    SECTIONS.iter().flat_map(|(_, flags)| flags.iter())
+/// Returns the flag that supplies the value of `name`: its deprecated alias if that is set, and otherwise
+/// `name` itself.
+pub(super) fn effective_name(values: &FlagValues, name: &'static str) -> &'static str {
+    let alias = all_flags().find(|flag| flag.support == Support::RenamedTo(name) && values.is_set(flag.name));
+    alias.map_or(name, |flag| flag.name)
 }
 
-/// The spelling whose value counts for flag `name`: the older one if it is set.
-pub(super) fn current(given: &Given, name: &'static str) -> &'static str {
-    let older = rows().find(|flag| flag.support == Support::SpelledNow(name) && given.is_set(flag.name));
-    older.map_or(name, |flag| flag.name)
-}
-
-/// The gates that are set, by `--feature-gates` or an older flag each.
-pub(super) fn gates(given: &Given) -> BTreeMap<&'static str, bool> {
-    let mut gates = given.gates();
-    for flag in rows() {
-        if let Support::GateNow(gate) = flag.support
-            && given.is_set(flag.name)
+/// Returns the feature gates that are set explicitly, by `--feature-gates` or by a deprecated flag.
+pub(super) fn gates(values: &FlagValues) -> BTreeMap<&'static str, bool> {
+    let mut gates = values.gates();
+    for flag in all_flags() {
+        if let Support::ReplacedByGate(gate) = flag.support
+            && values.is_set(flag.name)
         {
-            gates.insert(gate, given.bool(flag.name));
+            gates.insert(gate, values.bool(flag.name));
         }
     }
     gates
 }
 
-/// An older spelling and its successor exclude each other.
-pub(super) fn conflicts(given: &Given) -> Result<(), String> {
-    let named = given.gates();
-    for flag in rows().filter(|flag| given.is_set(flag.name)) {
+/// Checks that no deprecated flag is set together with its replacement.
+pub(super) fn check_conflicts(values: &FlagValues) -> Result<(), ConfigError> {
+    let explicit_gates = values.gates();
+    for flag in all_flags().filter(|flag| values.is_set(flag.name)) {
         match flag.support {
-            // etcd looks for the gate's name anywhere in the flag's text.
-            Support::GateNow(gate) if given.text("feature-gates").contains(gate) => {
-                let (old, on) = (flag.name, given.bool(flag.name));
-                let gate_on = crate::config::flags::gate_enabled(&named, gate);
-                return Err(format!(
-                    "cannot specify both flags: --{old}={on} and --feature-gates={gate}={gate_on} at the same time, \
-                     please just use --feature-gates={gate}={gate_on}"
-                ));
+            // Like etcd, search for the gate's name anywhere in the value of the flag.
+            Support::ReplacedByGate(gate) if values.text("feature-gates").contains(gate) => {
+                let (old_value, gate_value) = (values.bool(flag.name), gate_enabled(&explicit_gates, gate));
+                return Err(ConfigError::GateConflict { old: flag.name, old_value, gate, gate_value });
             }
-            // This pair has a sentence of its own, and comes later.
-            Support::SpelledNow("warning-unary-request-duration") => {}
-            Support::SpelledNow(now) if given.is_set(now) => {
-                let old = flag.name;
-                return Err(format!(
-                    "cannot set --{old} and --{now} at the same time, please use --{now} only"
-                ));
+            // This pair has its own error message and is checked later, in `check::verify`.
+            Support::RenamedTo("warning-unary-request-duration") => {}
+            Support::RenamedTo(new) if values.is_set(new) => {
+                return Err(ConfigError::AliasConflict { old: flag.name, new });
             }
             _ => {}
         }
@@ -62,30 +57,31 @@ pub(super) fn conflicts(given: &Given) -> Result<(), String> {
     Ok(())
 }
 
-/// One warning for each deprecated flag that is set. etcd words them in five ways.
-pub(super) fn note_deprecated(given: &Given, notes: &mut Vec<Note>) {
-    for flag in rows().filter(|flag| given.is_set(flag.name)) {
+/// Adds a warning for each deprecated flag that is set. The wording varies from flag to flag because it is
+/// copied from etcd.
+pub(super) fn log_deprecated(values: &FlagValues, notes: &mut Vec<DeferredLog>) {
+    for flag in all_flags().filter(|flag| values.is_set(flag.name)) {
         let old = flag.name;
         let msg = match (old, flag.support) {
-            ("experimental-warning-unary-request-duration", Support::SpelledNow(now)) => {
-                format!("--{old} is deprecated, and will be decommissioned in v3.7. Use --{now} instead.")
+            ("experimental-warning-unary-request-duration", Support::RenamedTo(new)) => {
+                format!("--{old} is deprecated, and will be decommissioned in v3.7. Use --{new} instead.")
             }
-            (_, Support::SpelledNow(now)) if now.contains("distributed-tracing") => {
+            (_, Support::RenamedTo(new)) if new.contains("distributed-tracing") => {
                 format!(
-                    "--{old} is deprecated in 3.6 and will be decommissioned in 3.7. Use --{now} instead."
+                    "--{old} is deprecated in 3.6 and will be decommissioned in 3.7. Use --{new} instead."
                 )
             }
-            ("experimental-compact-hash-check-time", Support::SpelledNow(now)) => {
+            ("experimental-compact-hash-check-time", Support::RenamedTo(new)) => {
                 format!(
-                    "--{old} is deprecated in 3.6 and will be decommissioned in 3.7. Use '--{now}' instead."
+                    "--{old} is deprecated in 3.6 and will be decommissioned in 3.7. Use '--{new}' instead."
                 )
             }
-            ("experimental-compaction-sleep-interval", Support::SpelledNow(now)) => {
+            ("experimental-compaction-sleep-interval", Support::RenamedTo(new)) => {
                 format!(
-                    "--{old} is deprecated in v3.6 and will be decommissioned in v3.7. Use '{now}' instead."
+                    "--{old} is deprecated in v3.6 and will be decommissioned in v3.7. Use '{new}' instead."
                 )
             }
-            ("experimental-compact-hash-check-enabled", Support::GateNow(gate)) => format!(
+            ("experimental-compact-hash-check-enabled", Support::ReplacedByGate(gate)) => format!(
                 "--{old} is deprecated in 3.6 and will be decommissioned in 3.7. \
                  Use '--feature-gates={gate}=true' instead."
             ),
@@ -97,70 +93,77 @@ pub(super) fn note_deprecated(given: &Given, notes: &mut Vec<Note>) {
                                       value is enforced, ignoring user input."
                     .to_owned()
             }
-            (_, Support::SpelledNow(now)) => {
+            (_, Support::RenamedTo(new)) => {
                 format!(
-                    "--{old} is deprecated in v3.6 and will be decommissioned in v3.7. Use '--{now}' instead."
+                    "--{old} is deprecated in v3.6 and will be decommissioned in v3.7. Use '--{new}' instead."
                 )
             }
-            (_, Support::GateNow(gate)) => format!(
+            (_, Support::ReplacedByGate(gate)) => format!(
                 "--{old} is deprecated in v3.6 and will be decommissioned in v3.7. \
                  Use '--feature-gates={gate}=true' instead."
             ),
             _ => continue,
         };
-        notes.push(Note::new(Level::Warn, msg));
+        notes.push(DeferredLog::new(Level::Warn, msg));
     }
 }
 
-/// Refuses what would be less safe here than asked for.
-pub(super) fn refuse(given: &Given) -> Result<(), String> {
-    for flag in rows().filter(|flag| given.is_changed(flag)) {
-        if let Support::Refused(why) = successor(flag).support {
-            return Err(format!("--{} is not supported: {why}", flag.name));
+/// Rejects settings that Kontiki cannot honour and that would be unsafe to ignore.
+pub(super) fn reject_unsupported(values: &FlagValues) -> Result<(), ConfigError> {
+    for flag in all_flags().filter(|flag| values.is_changed(flag)) {
+        if let Support::Rejected(reason) = replacement(flag).support {
+            return Err(ConfigError::UnsupportedFlag { flag: flag.name, reason });
         }
     }
-    if given.uint("max-request-bytes") > REQUEST_BYTES_MAX {
-        return Err(format!("--max-request-bytes is at most {REQUEST_BYTES_MAX}: longer ones do not arrive"));
+    if values.uint("max-request-bytes") > REQUEST_BYTES_MAX {
+        return Err(ConfigError::RequestLimitTooHigh(REQUEST_BYTES_MAX));
     }
-    let kind = given.text("auth-token").split(',').next().unwrap_or("");
+    let kind = values.text("auth-token").split(',').next().unwrap_or("");
     if !matches!(kind, "simple" | "jwt") {
-        return Err(format!("--auth-token={kind} is not supported: there are simple and jwt"));
+        return Err(ConfigError::UnsupportedTokenType(kind.to_owned()));
     }
     Ok(())
 }
 
-/// Says of every flag that changes nothing that it changes nothing.
-pub(super) fn note_ineffective(given: &Given, notes: &mut Vec<Note>) {
-    for flag in rows().filter(|flag| given.is_set(flag.name)) {
+/// Adds a log message for each flag or feature gate that is set but has no effect, and a warning for each
+/// test-only flag.
+pub(super) fn log_ineffective(values: &FlagValues, notes: &mut Vec<DeferredLog>) {
+    for flag in all_flags().filter(|flag| values.is_set(flag.name)) {
         let name = flag.name;
-        match successor(flag).support {
-            Support::Inert(why) if given.is_changed(flag) => {
-                notes.push(Note::new(Level::Info, format!("--{name} has no effect: {why}")));
+        match replacement(flag).support {
+            Support::NoEffect(reason) if values.is_changed(flag) => {
+                notes.push(DeferredLog::new(Level::Info, format!("--{name} has no effect: {reason}")));
             }
-            Support::NotBuilt(what) if given.is_changed(flag) => {
-                notes.push(Note::new(Level::Warn, format!("--{name} is not built yet: {what}")));
+            Support::NotImplemented(consequence) if values.is_changed(flag) => {
+                notes.push(DeferredLog::new(
+                    Level::Warn,
+                    format!("--{name} is not implemented yet: {consequence}"),
+                ));
             }
-            Support::TestAid if given.is_changed(flag) => {
-                notes.push(Note::new(Level::Warn, format!("--{name} is for tests; do not serve with it")));
+            Support::TestOnly if values.is_changed(flag) => {
+                notes.push(DeferredLog::new(
+                    Level::Warn,
+                    format!("--{name} is only for tests; do not use it in production"),
+                ));
             }
-            Support::Historic => {
-                let note = Note::new(Level::Info, "flag is no longer supported - ignoring");
-                notes.push(note.with("flag-name", name));
+            Support::Obsolete => {
+                let entry = DeferredLog::new(Level::Info, "flag is no longer supported - ignoring");
+                notes.push(entry.with("flag-name", name));
             }
             _ => {}
         }
     }
-    for (gate, on) in gates(given).into_iter().filter(|(gate, _)| !GATES_BUILT.contains(gate)) {
-        let msg = format!("feature gate {gate}={on} has no effect here");
-        notes.push(Note::new(Level::Info, msg));
+    for (gate, on) in gates(values).into_iter().filter(|(gate, _)| !IMPLEMENTED_GATES.contains(gate)) {
+        let msg = format!("feature gate {gate}={on} has no effect in Kontiki");
+        notes.push(DeferredLog::new(Level::Info, msg));
     }
 }
 
-/// The row that an older spelling stands for, or the row itself.
-fn successor(flag: &'static Flag) -> &'static Flag {
+/// Returns the flag that replaces `flag` if it is a deprecated alias, and otherwise `flag` itself.
+fn replacement(flag: &'static Flag) -> &'static Flag {
     match flag.support {
-        Support::SpelledNow(now) => {
-            rows().find(|flag| flag.name == now).expect("older spellings name a row: a test of flags says so")
+        Support::RenamedTo(new) => {
+            all_flags().find(|flag| flag.name == new).expect("the replacement is in the flag table")
         }
         _ => flag,
     }

@@ -1,46 +1,53 @@
-//! Rows of what etcd 3.6.16 was seen to say, and what comes out of good input.
+//! Tests of configuration loading. The expected error texts were recorded from etcd 3.6.16.
 
+use std::time::Duration;
+
+use client::Credentials;
+use engine::replica::maintenance::corruption_check::Schedule;
+use tuning::profile::Driver;
+
+use super::flags::{DeferredLog, Failure, Invocation};
 use super::*;
-use crate::telemetry::logging::{Format, Output};
+use crate::telemetry::logging::{self, Format, Level, Output};
 
-fn loaded(line: &str, yaml: &str, env: &[(&str, &str)], host: &Host) -> Loaded {
+fn loaded(line: &str, yaml: &str, env: &[(&str, &str)], host: &HostInfo) -> Loaded {
     loaded_args(line.split_whitespace().map(str::to_owned).collect(), yaml, env, host)
 }
 
-fn loaded_args(args: Vec<String>, yaml: &str, env: &[(&str, &str)], host: &Host) -> Loaded {
+fn loaded_args(args: Vec<String>, yaml: &str, env: &[(&str, &str)], host: &HostInfo) -> Loaded {
     let env: Vec<(String, String)> = env.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
     let read_file = |_: &str| Ok(yaml.as_bytes().to_vec());
-    load(&Start { program: "kontiki", args: &args, env: &env, read_file: &read_file }, host)
+    load(&Invocation { program: "kontiki", args: &args, env: &env, read_file: &read_file }, host)
 }
 
 fn config(line: &str) -> Config {
-    match loaded(line, "", &[], &Host::default()) {
+    match loaded(line, "", &[], &HostInfo::default()) {
         Loaded::Serve(config) => *config,
         other => panic!("{line}: {other:?}"),
     }
 }
 
 fn file_config(yaml: &str) -> Config {
-    match loaded("--config-file=c.yml", yaml, &[], &Host::default()) {
+    match loaded("--config-file=c.yml", yaml, &[], &HostInfo::default()) {
         Loaded::Serve(config) => *config,
         other => panic!("{yaml}: {other:?}"),
     }
 }
 
 fn failure(line: &str) -> Failure {
-    match loaded(line, "", &[], &Host::default()) {
+    match loaded(line, "", &[], &HostInfo::default()) {
         Loaded::Failed(failure, _) => failure,
         other => panic!("{line}: {other:?}"),
     }
 }
 
-fn messages(notes: &[Note]) -> Vec<&str> {
-    notes.iter().map(|note| note.msg.as_str()).collect()
+fn messages(notes: &[DeferredLog]) -> Vec<&str> {
+    notes.iter().map(|entry| entry.msg.as_str()).collect()
 }
 
-/// Each text was printed by etcd 3.6.16 as the error of `failed to verify flags`, with status 1.
+/// etcd 3.6.16 logs each of these errors as `failed to verify flags` and exits with status 1.
 #[test]
-fn verification_speaks_as_etcd() {
+fn validation_errors_match_etcd() {
     let cases: &[(&str, &str)] = &[
         (
             "--listen-client-urls=http://127.0.0.1:1",
@@ -57,7 +64,8 @@ fn verification_speaks_as_etcd() {
         ("--listen-peer-urls=http://name:2379", "expected IP in URL for binding (http://name:2379)"),
         (
             "--advertise-client-urls=http://:2379",
-            "--advertise-client-urls \"http://:2379\" must be \"host:port\" (unexpected empty host (http://:2379))",
+            "--advertise-client-urls \"http://:2379\" must be \"host:port\" (unexpected empty host \
+             (http://:2379))",
         ),
         (
             "--heartbeat-interval=500",
@@ -71,8 +79,8 @@ fn verification_speaks_as_etcd() {
         ("--election-timeout=0", "--election-timeout must be >0 (set to 0ms)"),
         (
             "--discovery=a --initial-cluster=default=http://localhost:2380",
-            "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery\", \
-             \"discovery-endpoints\" or \"discovery-srv\"",
+            "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
+             \"discovery\", \"discovery-endpoints\" or \"discovery-srv\"",
         ),
         ("--discovery-token=a", "both --discovery-token and --discovery-endpoints must be set"),
         ("--discovery-cert=c", "both --discovery-cert and --discovery-key must be set"),
@@ -94,13 +102,13 @@ fn verification_speaks_as_etcd() {
         ),
         (
             "--experimental-corrupt-check-time=1s --corrupt-check-time=1s",
-            "cannot set --experimental-corrupt-check-time and --corrupt-check-time at the same time, please use \
-             --corrupt-check-time only",
+            "cannot set --experimental-corrupt-check-time and --corrupt-check-time at the same time, please \
+             use --corrupt-check-time only",
         ),
         (
             "--experimental-warning-unary-request-duration=1s --warning-unary-request-duration=1s",
-            "both --experimental-warning-unary-request-duration and --warning-unary-request-duration flags are set. \
-             Use only --warning-unary-request-duration",
+            "both --experimental-warning-unary-request-duration and --warning-unary-request-duration flags \
+             are set. Use only --warning-unary-request-duration",
         ),
         ("--compact-hash-check-time=0", "--compact-hash-check-time must be >0 (set to 0s)"),
         ("--logger=capnslog", "--logger=capnslog is removed in v3.5"),
@@ -134,14 +142,14 @@ fn verification_speaks_as_etcd() {
     }
 }
 
-/// Each text was printed by etcd 3.6.16 as the error of the fatal `discovery failed`, with status 1.
+/// etcd 3.6.16 logs each of these errors as the fatal `discovery failed` and exits with status 1.
 #[test]
-fn the_start_fails_as_etcds() {
+fn startup_errors_match_etcd() {
     let cases: &[(&str, &str)] = &[
         (
             "--listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://127.0.0.1:1",
-            "TLS key/cert (--cert-file, --key-file) must be provided for client url https://127.0.0.1:1 with HTTPS \
-             scheme",
+            "TLS key/cert (--cert-file, --key-file) must be provided for client url https://127.0.0.1:1 \
+             with HTTPS scheme",
         ),
         (
             "--listen-peer-urls=https://127.0.0.1:2",
@@ -172,7 +180,7 @@ fn the_start_fails_as_etcds() {
 }
 
 #[test]
-fn less_safety_than_asked_for_is_refused() {
+fn unsupported_flags_that_are_unsafe_to_ignore_are_rejected() {
     for (line, flag) in [("--auth-token=none", "--auth-token=none"), ("--discovery=http://a", "--discovery")]
     {
         let error = failure(line).error().to_owned();
@@ -181,27 +189,27 @@ fn less_safety_than_asked_for_is_refused() {
 }
 
 #[test]
-fn members_can_be_discovered() {
+fn discovery_flags_are_parsed() {
     assert_eq!(config("").discovery, None);
     let srv = |service: Option<&str>| {
         Some(Discovery::Srv(SrvDiscovery { domain: "a.b".into(), service: service.map(str::to_owned) }))
     };
     assert_eq!(config("--discovery-srv=a.b").discovery, srv(None));
     assert_eq!(config("--discovery-srv=a.b --discovery-srv-name=c").discovery, srv(Some("c")));
-    let registry = |line: &str| {
+    let v3_discovery = |line: &str| {
         let line = format!("--discovery-token=t --discovery-endpoints=http://a:1,b:2,https://c:3 {line}");
         match config(&line).discovery {
-            Some(Discovery::Registry(registry)) => registry,
+            Some(Discovery::V3(v3_discovery)) => v3_discovery,
             other => panic!("{other:?}"),
         }
     };
-    let found = registry("");
+    let found = v3_discovery("");
     let addresses = found.endpoints.iter().map(|endpoint| endpoint.address.as_str());
     assert_eq!((found.token.as_str(), addresses.collect()), ("t", vec!["b:2", "a:1", "c:3"]));
-    assert_eq!((found.timeout, found.user), (Duration::from_secs(5), None));
-    let user = Some(("root".to_owned(), "x:y".to_owned()));
-    assert_eq!(registry("--discovery-user=root:x:y").user, user);
-    assert_eq!(registry("--discovery-user=root --discovery-password=x:y").user, user);
+    assert_eq!((found.timeout, found.credentials), (Duration::from_secs(5), None));
+    let user = Some(Credentials { user: "root".to_owned(), password: "x:y".to_owned() });
+    assert_eq!(v3_discovery("--discovery-user=root:x:y").credentials, user);
+    assert_eq!(v3_discovery("--discovery-user=root --discovery-password=x:y").credentials, user);
     for (line, without_scheme) in [
         ("", false),
         ("--discovery-cacert=a", true),
@@ -209,19 +217,20 @@ fn members_can_be_discovered() {
         ("--discovery-insecure-transport=false", true),
         ("--discovery-insecure-skip-tls-verify", true),
     ] {
-        let secure: Vec<bool> = registry(line).endpoints.iter().map(|endpoint| endpoint.is_secure).collect();
+        let secure: Vec<bool> =
+            v3_discovery(line).endpoints.iter().map(|endpoint| endpoint.is_secure).collect();
         assert_eq!(secure, [without_scheme, false, true], "{line}");
     }
 }
 
 #[test]
-fn defaults_of_refused_flags_are_fine() {
+fn security_flags_are_accepted_at_their_defaults() {
     config("--client-cert-auth=false --auth-token=simple --corrupt-check-time=0s --cert-file= --auto-tls=0");
 }
 
-/// kubeadm's manifests name some of them.
+/// The manifests that kubeadm generates use some of these flags.
 #[test]
-fn members_are_compared_when_flags_or_gates_say_so() {
+fn corruption_checks_are_enabled_by_flags_and_gates() {
     let (never, minute) = (None, Some(Duration::from_secs(60)));
     for (line, current_every, compactions_every, at_start) in [
         ("", never, never, false),
@@ -239,9 +248,9 @@ fn members_are_compared_when_flags_or_gates_say_so() {
     }
 }
 
-/// Every row is taken at its default, and says nothing then but for what is deprecated.
+/// A flag at its default value produces no log message, unless the flag is deprecated.
 #[test]
-fn every_flag_is_taken_at_its_default() {
+fn every_flag_is_accepted_at_its_default() {
     for flag in flags::SECTIONS.iter().flat_map(|(_, flags)| flags.iter()) {
         if ["version", "config-file", "v2-deprecation", "listen-client-urls"].contains(&flag.name) {
             continue;
@@ -250,23 +259,24 @@ fn every_flag_is_taken_at_its_default() {
             continue;
         }
         let arg = format!("--{}={}", flag.name, flag.default);
-        let Loaded::Serve(config) = loaded_args(vec![arg], "", &[], &Host::default()) else {
-            panic!("{} at its default", flag.name);
+        let Loaded::Serve(config) = loaded_args(vec![arg], "", &[], &HostInfo::default()) else {
+            panic!("--{} was rejected at its default value", flag.name);
         };
-        let said: Vec<_> = messages(&config.notes).into_iter().filter(|msg| msg.starts_with("--")).collect();
+        let logged: Vec<_> =
+            messages(&config.notes).into_iter().filter(|msg| msg.starts_with("--")).collect();
         let is_deprecated = flag.name.starts_with("experimental-") || flag.name == "max-snapshots";
-        assert_eq!(said.len(), usize::from(is_deprecated), "{}: {said:?}", flag.name);
+        assert_eq!(logged.len(), usize::from(is_deprecated), "{}: {logged:?}", flag.name);
     }
 }
 
 #[test]
-fn what_changes_nothing_says_so() {
-    for (line, level, note) in [
+fn ineffective_and_deprecated_flags_are_logged() {
+    for (line, level, entry) in [
         ("--backend-batch-limit=7", Level::Info, "--backend-batch-limit has no effect: "),
         ("--downgrade-check-time=7s", Level::Info, "--downgrade-check-time has no effect: "),
-        ("--enable-pprof", Level::Warn, "--enable-pprof is not built yet: "),
-        ("--kontiki-record-disk=/r", Level::Warn, "--kontiki-record-disk is for tests; "),
-        ("--experimental-memory-mlock", Level::Warn, "--experimental-memory-mlock is not built yet: "),
+        ("--enable-pprof", Level::Warn, "--enable-pprof is not implemented yet: "),
+        ("--kontiki-record-disk=/r", Level::Warn, "--kontiki-record-disk is only for tests; "),
+        ("--experimental-memory-mlock", Level::Warn, "--experimental-memory-mlock is not implemented yet: "),
         ("--vv=3", Level::Info, "flag is no longer supported - ignoring"),
         (
             "--feature-gates=AllAlpha=true,LeaseCheckpoint=false,LeaseCheckpointPersist=false",
@@ -292,20 +302,20 @@ fn what_changes_nothing_says_so() {
         ),
     ] {
         let notes = config(line).notes;
-        assert!(notes.iter().any(|n| n.level == level && n.msg.starts_with(note)), "{line}: {notes:#?}");
+        assert!(notes.iter().any(|n| n.level == level && n.msg.starts_with(entry)), "{line}: {notes:#?}");
     }
 }
 
 #[test]
-fn what_works_is_not_said_to_have_no_effect() {
+fn supported_flags_are_not_logged_as_ineffective() {
     for line in ["--feature-gates=LeaseCheckpoint=true", "--snapshot-catchup-entries=7"] {
         let notes = config(line).notes;
-        assert!(!notes.iter().any(|note| note.msg.contains("no effect")), "{line}: {notes:#?}");
+        assert!(!notes.iter().any(|entry| entry.msg.contains("no effect")), "{line}: {notes:#?}");
     }
 }
 
 #[test]
-fn the_order_of_lines_is_that_of_etcd() {
+fn log_messages_are_in_the_same_order_as_in_etcd() {
     let failure = failure("--max-snapshots=3 --listen-client-urls=http://127.0.0.1:1");
     assert_eq!(
         messages(&failure.notes),
@@ -320,12 +330,12 @@ fn the_order_of_lines_is_that_of_etcd() {
 }
 
 #[test]
-fn a_level_that_is_none_panics_as_etcd() {
+fn unknown_log_level_exits_with_status_2() {
     for level in ["nope", "warning"] {
-        match loaded(&format!("--log-level={level}"), "", &[], &Host::default()) {
-            Loaded::Answer(answer) => {
-                assert_eq!(answer.stderr, format!("panic: unrecognized level: \"{level}\"\n"));
-                assert_eq!(answer.code, 2);
+        match loaded(&format!("--log-level={level}"), "", &[], &HostInfo::default()) {
+            Loaded::EarlyExit(exit) => {
+                assert_eq!(exit.stderr, format!("panic: unrecognized level: \"{level}\"\n"));
+                assert_eq!(exit.code, 2);
             }
             other => panic!("{other:?}"),
         }
@@ -333,7 +343,7 @@ fn a_level_that_is_none_panics_as_etcd() {
 }
 
 #[test]
-fn a_bare_start_is_etcds_default() {
+fn defaults_match_etcd() {
     let config = config("");
     assert_eq!((config.name.as_str(), config.data_dir.to_str()), ("default", Some("default.etcd")));
     assert_eq!(config.initial_cluster, "default=http://localhost:2380");
@@ -353,7 +363,7 @@ fn a_bare_start_is_etcds_default() {
 }
 
 #[test]
-fn values_are_worked_out() {
+fn flag_values_are_converted_to_settings() {
     let check = |line: &str, holds: fn(&Config) -> bool| assert!(holds(&config(line)), "{line}");
     check("--quota-backend-bytes=-1", |c| c.quota_backend_bytes.is_none());
     check("--quota-backend-bytes=16777216", |c| c.quota_backend_bytes == Some(16 << 20));
@@ -379,6 +389,7 @@ fn values_are_worked_out() {
     check("--warning-unary-request-duration=0s", |c| c.warning_unary_request_duration.as_millis() == 300);
     check("--wal-dir=/w", |c| c.wal_dir.as_deref() == Some("/w".as_ref()));
     check("--kontiki-log-mode=dsync", |c| c.log_mode == LogMode::Dsync);
+    check("--kontiki-driver=epoll", |c| c.driver == Some(Driver::Portable));
     check("--kontiki-driver=portable", |c| c.driver == Some(Driver::Portable));
     check("--kontiki-driver=io_uring", |c| c.driver == Some(Driver::Ring));
     check("--experimental-snapshot-catchup-entries=9", |c| c.snapshot_catchup_entries == 9);
@@ -395,7 +406,7 @@ fn values_are_worked_out() {
 }
 
 #[test]
-fn a_log_that_cannot_be_opened_ends_the_start() {
+fn log_file_that_cannot_be_opened_stops_startup() {
     let failure = config("--log-outputs=/nonexistent/a.log").open_log().unwrap_err();
     assert_eq!(
         failure.error(),
@@ -405,7 +416,7 @@ fn a_log_that_cannot_be_opened_ends_the_start() {
 }
 
 #[test]
-fn the_start_shows_its_settings() {
+fn startup_message_contains_the_settings() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let line = format!("--snapshot-catchup-entries=1000 --log-outputs={}", file.path().display());
     let config = config(&line);
@@ -413,7 +424,7 @@ fn the_start_shows_its_settings() {
     config.log_start(&log, false);
     log.flush();
     let text = std::fs::read_to_string(file.path()).unwrap();
-    // What etcd's own tests look for.
+    // etcd's own tests search for these fields.
     for part in [
         "\"msg\":\"starting an etcd server\",\"etcd-version\":\"3.6.16\"",
         "\"snapshot-catchup-entries\":1000",
@@ -427,15 +438,15 @@ fn the_start_shows_its_settings() {
 }
 
 #[test]
-fn a_name_alone_makes_a_cluster() {
+fn name_without_initial_cluster_gives_a_single_member_cluster() {
     let config = config("--name=a --initial-advertise-peer-urls=http://127.0.0.1:3,http://127.0.0.1:2");
     assert_eq!(config.initial_cluster, "a=http://127.0.0.1:2,a=http://127.0.0.1:3");
     assert_eq!(config.data_dir.to_str(), Some("a.etcd"));
 }
 
 #[test]
-fn a_listener_on_all_addresses_advertises_the_hosts_own() {
-    let host = Host { default_address: Some("10.0.0.7".parse().unwrap()) };
+fn wildcard_listener_advertises_the_default_address_of_the_host() {
+    let host = HostInfo { default_address: Some("10.0.0.7".parse().unwrap()) };
     let clients = |flags: &str| match loaded(flags, "", &[], &host) {
         Loaded::Serve(config) => net::gocompat::url::join(&config.advertise_client_urls),
         other => panic!("{other:?}"),
@@ -455,7 +466,7 @@ fn a_listener_on_all_addresses_advertises_the_hosts_own() {
 }
 
 #[test]
-fn a_file_may_leave_the_advertised_urls_out() {
+fn config_file_may_omit_the_advertised_client_urls() {
     let config = file_config("name: a\nlisten-client-urls: http://127.0.0.1:5\nlog-outputs: [stdout]\n");
     assert_eq!(net::gocompat::url::join(&config.advertise_client_urls), "http://localhost:2379");
     assert_eq!(config.log.outputs, [Output::Stdout]);
@@ -463,8 +474,8 @@ fn a_file_may_leave_the_advertised_urls_out() {
 }
 
 #[test]
-fn a_shadowed_variable_is_the_last_word() {
-    match loaded("--name=bar", "", &[("ETCD_NAME", "foo")], &Host::default()) {
+fn flag_and_variable_conflict_is_reported_before_the_arguments_are_logged() {
+    match loaded("--name=bar", "", &[("ETCD_NAME", "foo")], &HostInfo::default()) {
         Loaded::Failed(failure, _) => {
             assert_eq!(failure.last.level, Level::Fatal);
             assert!(!messages(&failure.notes).contains(&"Running: "));

@@ -1,25 +1,24 @@
-//! The file `identity`: whose data this is.
+//! The `identity` file, which records the cluster and the member that a data directory belongs to.
 //!
 //! ```text
 //!  0        8        12       16               24               32
 //!  ├────────┼────────┼────────┼────────────────┼────────────────┼──────────┬────────┐
-//!  │ magic  │ format │ zero   │ cluster id     │ member id      │ founders │ CRC    │
+//!  │ magic  │ format │ zero   │ cluster id     │ member id      │ members  │ CRC    │
 //!  └────────┴────────┴────────┴────────────────┴────────────────┴──────────┴────────┘
-//! founder: id 8, length 4, its row as the index stores it (`engine/src/members/record.rs`)
+//! each initial member: ID (8 bytes), length (4 bytes), row (see `engine::membership::record`)
 //! ```
 //!
-//! Little-endian; the CRC-32 covers every byte before it. Written once, before the member serves for the
-//! first time.
+//! Integers are little-endian, and the CRC-32 covers every byte before it. The file is written once, before
+//! the member serves its first request.
 //!
-//! The founders stand here because a start may end before they are in the log, and flags may be gone at the next: a
-//! member of three that came back alone would be a second cluster. One that joined has none.
+//! The initial members are stored here because the process may stop before they reach the WAL, and the next
+//! start may have different flags. Without the list, one member of three could restart alone and form a
+//! second cluster. The list is empty for a member that joined an existing cluster.
 //!
 //! | format | since | change |
 //! |---|---|---|
-//! | 1 | 0.1 | first; of clusters of one member, without founders |
-//! | 2 | 0.1 | founders |
-
-use std::fmt;
+//! | 1 | 0.1 | first format; single-member clusters only, no member list |
+//! | 2 | 0.1 | adds the initial members |
 
 use bytes::{Buf, BufMut};
 use engine::membership::record::Row;
@@ -28,76 +27,69 @@ use engine::types::Member;
 const MAGIC: [u8; 8] = *b"KONTIKI\0";
 const FORMAT: u32 = 2;
 
-/// Of members that were alone and did not write themselves down.
-const FORMAT_ALONE: u32 = 1;
+/// The format used for single-member clusters before the initial members were recorded.
+const FORMAT_SINGLE_MEMBER: u32 = 1;
 
 const MAGIC_AT: usize = 0;
 const FORMAT_AT: usize = MAGIC_AT + size_of_val(&MAGIC);
 const ZERO_AT: usize = FORMAT_AT + size_of::<u32>();
 const CLUSTER_AT: usize = ZERO_AT + size_of::<u32>();
 const MEMBER_AT: usize = CLUSTER_AT + size_of::<u64>();
-const FOUNDERS_AT: usize = MEMBER_AT + size_of::<u64>();
+const INITIAL_MEMBERS_AT: usize = MEMBER_AT + size_of::<u64>();
 const CRC_LEN: usize = size_of::<u32>();
 
-const _: () = assert!(FOUNDERS_AT == 32, "a change of the size is a new format");
+const _: () = assert!(INITIAL_MEMBERS_AT == 32, "changing the header size requires a new format version");
 
-/// Which member of which cluster.
+/// The IDs of a member and of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Id of the cluster.
+    /// The ID of the cluster.
     pub cluster_id: u64,
-    /// Id of the member.
+    /// The ID of the member.
     pub member_id: u64,
-    /// Who began the cluster, this member among them; nobody if it joined.
+    /// The initial members of the cluster, including this member. The list is empty if this member joined an
+    /// existing cluster.
     pub founders: Vec<Member>,
 }
 
-/// Why bytes are no identity.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why the contents of an identity file are invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// Not as long as one.
+    /// The file has the given length in bytes, which is impossible for its format.
+    #[error("the file has an invalid length of {0} bytes")]
     Length(usize),
-    /// Does not begin like one.
+    /// The file does not begin with the magic bytes.
+    #[error("not an identity file")]
     Magic,
-    /// Written by a newer release.
+    /// The file has the given format version, which is newer than this release supports.
+    #[error("the file has format {0}, of a newer release; this release reads formats up to {FORMAT}")]
     Format(u32),
-    /// Damaged.
+    /// The checksum or the format version is corrupt.
+    #[error("the file is corrupt (checksum mismatch)")]
     Checksum,
-    /// The founders cannot be read, though the checksum is right.
-    Founders,
-}
-
-impl fmt::Display for IdentityError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            IdentityError::Length(len) => write!(f, "{len} bytes are none"),
-            IdentityError::Magic => f.write_str("not an identity file"),
-            IdentityError::Format(format) => {
-                write!(f, "format {format}, of a newer release; this one reads up to {FORMAT}")
-            }
-            IdentityError::Checksum => f.write_str("damaged: its checksum does not match"),
-            IdentityError::Founders => f.write_str("its list of founders makes no sense"),
-        }
-    }
+    /// The checksum matches, but the initial members cannot be decoded.
+    #[error("the initial member list is malformed")]
+    InitialMembers,
 }
 
 impl Identity {
-    /// Founders whose names nobody knows before they have started.
+    /// Clears the names of the initial members. With DNS discovery, a member's name is unknown to the others
+    /// until it has started.
     pub fn without_names(mut self) -> Identity {
-        self.founders.iter_mut().for_each(|founder| founder.name.clear());
+        self.founders.iter_mut().for_each(|member| member.name.clear());
         self
     }
 
-    /// The file's bytes.
+    /// Returns the contents of the identity file.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.put_u32_le(FORMAT);
         bytes.put_u32_le(0);
         bytes.put_u64_le(self.cluster_id);
         bytes.put_u64_le(self.member_id);
-        for founder in &self.founders {
-            let row = Row::Member(founder.clone()).encode();
-            bytes.put_u64_le(founder.id);
+        for member in &self.founders {
+            let row = Row::Member(member.clone()).encode();
+            bytes.put_u64_le(member.id);
             bytes.put_u32_le(row.len() as u32);
             bytes.put_slice(&row);
         }
@@ -105,44 +97,49 @@ impl Identity {
         bytes
     }
 
-    /// Reads the file's bytes.
+    /// Parses the contents of an identity file in format 1 or 2.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `bytes` is not an identity file, is corrupt, or has a newer format.
     pub fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
-        // Format before length: a newer one may be longer, and its reader should hear of the release.
+        // The format is checked before the length, so that a file from a newer release is reported as such
+        // even if its length is unexpected.
         if !bytes.starts_with(&MAGIC) {
             return Err(IdentityError::Magic);
         }
         let format = match le_u32(bytes, FORMAT_AT) {
-            Some(format @ (FORMAT_ALONE | FORMAT)) => format,
+            Some(format @ (FORMAT_SINGLE_MEMBER | FORMAT)) => format,
             Some(format) if format > FORMAT => return Err(IdentityError::Format(format)),
             _ => return Err(IdentityError::Checksum),
         };
         let crc_at = bytes.len().saturating_sub(CRC_LEN);
-        if crc_at < FOUNDERS_AT || (format == FORMAT_ALONE && crc_at > FOUNDERS_AT) {
+        if crc_at < INITIAL_MEMBERS_AT || (format == FORMAT_SINGLE_MEMBER && crc_at > INITIAL_MEMBERS_AT) {
             return Err(IdentityError::Length(bytes.len()));
         }
         if le_u32(bytes, crc_at) != Some(crc32fast::hash(&bytes[..crc_at])) {
             return Err(IdentityError::Checksum);
         }
-        let mut ids = &bytes[CLUSTER_AT..FOUNDERS_AT];
+        let mut ids = &bytes[CLUSTER_AT..INITIAL_MEMBERS_AT];
         let (cluster_id, member_id) = (ids.get_u64_le(), ids.get_u64_le());
         let founders = match format {
-            FORMAT_ALONE => vec![Member { id: member_id, ..Member::default() }],
-            _ => founders(&bytes[FOUNDERS_AT..crc_at]).ok_or(IdentityError::Founders)?,
+            FORMAT_SINGLE_MEMBER => vec![Member { id: member_id, ..Member::default() }],
+            _ => decode_members(&bytes[INITIAL_MEMBERS_AT..crc_at]).ok_or(IdentityError::InitialMembers)?,
         };
         Ok(Identity { cluster_id, member_id, founders })
     }
 }
 
-fn founders(mut bytes: &[u8]) -> Option<Vec<Member>> {
-    let mut founders = Vec::new();
+fn decode_members(mut bytes: &[u8]) -> Option<Vec<Member>> {
+    let mut members = Vec::new();
     while !bytes.is_empty() {
         let (id, len) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u32_le().ok()?);
         let (row, rest) = bytes.split_at_checked(len as usize)?;
-        let Row::Member(founder) = Row::parse(&id.to_be_bytes(), row)? else { return None };
-        founders.push(founder);
+        let Row::Member(member) = Row::parse(&id.to_be_bytes(), row)? else { return None };
+        members.push(member);
         bytes = rest;
     }
-    Some(founders)
+    Some(members)
 }
 
 fn le_u32(bytes: &[u8], at: usize) -> Option<u32> {
@@ -157,49 +154,48 @@ mod tests {
         *b"KONTIKI\0\x01\0\0\0\0\0\0\0\x27\x33\x0f\x9c\x0b\x89\x8a\xbe\x97\x38\xd8\x31\x9f\x21\x2d\xbe";
 
     fn identity() -> Identity {
-        let founder = |id, name: &str| Member {
+        let member = |id, name: &str| Member {
             id,
             name: name.into(),
             peer_urls: vec![format!("http://{name}:2380")],
             ..Member::default()
         };
-        let founders = vec![founder(1, "a"), founder(0xbe2d219f31d83897, "b")];
+        let founders = vec![member(1, "a"), member(0xbe2d219f31d83897, "b")];
         Identity { cluster_id: 0xbe8a890b9c0f3327, member_id: 0xbe2d219f31d83897, founders }
     }
 
     #[test]
-    fn round_trip() {
+    fn identity_round_trips() {
         let joined = Identity { founders: Vec::new(), ..identity() };
         for identity in [identity(), joined] {
             assert_eq!(Identity::decode(&identity.encode()), Ok(identity));
         }
     }
 
-    /// The bytes of format 1 are understood for ever.
+    /// Format 1 must remain readable in all future releases.
     #[test]
-    fn format_1_is_of_a_member_alone() {
+    fn format_1_decodes_as_a_single_member_cluster() {
         let file = [&FORMAT_1[..], &crc32fast::hash(&FORMAT_1).to_le_bytes()].concat();
         let alone = Member { id: identity().member_id, ..Member::default() };
         assert_eq!(Identity::decode(&file), Ok(Identity { founders: vec![alone], ..identity() }));
         assert_eq!(Identity::decode(&[&file[..], &[0]].concat()), Err(IdentityError::Length(37)));
     }
 
-    /// Nor do those of format 2 change.
     #[test]
-    fn format_2_is_fixed() {
+    fn format_2_encoding_is_stable() {
         let bytes = identity().encode();
-        let founder =
+        let member =
             b"\x01\0\0\0\0\0\0\0\x22\0\0\0\x01\0\0\0\x01\0\0\0a\x01\0\0\0\x0d\0\0\0http://a:2380\0\0\0\0";
         assert_eq!(bytes[FORMAT_AT], 2);
-        assert_eq!(bytes[CLUSTER_AT..FOUNDERS_AT], FORMAT_1[CLUSTER_AT..]);
+        assert_eq!(bytes[CLUSTER_AT..INITIAL_MEMBERS_AT], FORMAT_1[CLUSTER_AT..]);
         assert_eq!(
-            bytes[FOUNDERS_AT..][..founder.len()].escape_ascii().to_string(),
-            founder.escape_ascii().to_string()
+            bytes[INITIAL_MEMBERS_AT..][..member.len()].escape_ascii().to_string(),
+            member.escape_ascii().to_string()
         );
     }
 
     #[test]
-    fn damage_is_noticed_wherever_it_is() {
+    fn every_bit_flip_and_truncation_is_detected() {
         let good = identity().encode();
         for at in 0..good.len() {
             for bit in 0..8 {
@@ -207,12 +203,12 @@ mod tests {
                 bad[at] ^= 1 << bit;
                 assert!(Identity::decode(&bad).is_err(), "byte {at} bit {bit}");
             }
-            assert!(Identity::decode(&good[..at]).is_err(), "cut at {at}");
+            assert!(Identity::decode(&good[..at]).is_err(), "truncated at {at}");
         }
     }
 
     #[test]
-    fn a_newer_format_is_named() {
+    fn newer_format_is_reported_with_its_version() {
         let mut newer = identity().encode();
         newer[FORMAT_AT] = 3;
         newer.extend([0; 100]);

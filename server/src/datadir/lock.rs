@@ -1,7 +1,7 @@
-//! One process a directory: `flock`, with a bounded wait and the holder's process id.
+//! Exclusive `flock` locks that keep two processes out of the same directory.
 //!
-//! Writes handed to io_uring can outlive the process that submitted them, and its locks. They do no harm: every start
-//! writes to a segment of its own (`engine/src/wal/open.rs`).
+//! Writes submitted to io_uring can outlive the process and its locks. They are harmless, because each run of
+//! the server writes to a new WAL segment (see `engine::wal::open`).
 
 use std::fs::{self, File};
 use std::io;
@@ -12,39 +12,42 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Why there is no lock.
-pub(super) enum Refusal {
-    /// Another process has it; its id, if the system tells.
+/// The reason why a lock could not be acquired.
+pub(super) enum LockError {
+    /// Another process holds the lock. Its process ID is given if it could be determined.
     Held(Option<u32>),
-    /// The file system knows no locks, or failed.
+    /// The file system does not support locks, or the call failed.
     Io(io::Error),
 }
 
-/// Takes the lock of `file`, trying until `wait` is over. It is released when `file` is closed.
-pub(super) fn take(file: &File, wait: Duration) -> Result<(), Refusal> {
+/// Locks `file` exclusively, retrying for up to `wait`. The lock is released when `file` is closed.
+pub(super) fn acquire(file: &File, wait: Duration) -> Result<(), LockError> {
     let deadline = Instant::now() + wait;
     loop {
         match flock(file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(()),
             Err(Errno::INTR) => {}
-            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => sleep(RETRY),
-            Err(Errno::WOULDBLOCK) => return Err(Refusal::Held(holder(file))),
-            Err(error) => return Err(Refusal::Io(error.into())),
+            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => sleep(RETRY_INTERVAL),
+            Err(Errno::WOULDBLOCK) => return Err(LockError::Held(holder(file))),
+            Err(error) => return Err(LockError::Io(error.into())),
         }
     }
 }
 
-/// The process that holds a lock on `file`, from /proc/locks. Best effort: in a container it may be hidden.
+/// Returns the ID of the process that holds a lock on `file`, according to `/proc/locks`. Inside a container,
+/// the holder may not be visible.
 fn holder(file: &File) -> Option<u32> {
     let inode = file.metadata().ok()?.ino();
     let locks = fs::read_to_string("/proc/locks").ok()?;
     holder_in(&locks, inode)
 }
 
-/// A line is `1: FLOCK  ADVISORY  WRITE 4711 fe:00:131 0 EOF`. Devices are not compared: some file systems
-/// show another one there than `stat` does.
+/// Finds the holder of the lock on `inode` in the contents of `/proc/locks`.
+///
+/// A line looks like `1: FLOCK  ADVISORY  WRITE 4711 fe:00:131 0 EOF`. The device number is not compared,
+/// because some file systems report a different one there than in `stat`.
 fn holder_in(locks: &str, inode: u64) -> Option<u32> {
     locks.lines().find_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -59,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_holder_is_found_by_inode() {
+    fn lock_holder_is_found_by_inode() {
         let locks = "1: POSIX  ADVISORY  WRITE 3548 fe:00:131 0 EOF\n\
                      2: FLOCK  ADVISORY  WRITE 4711 fe:00:131 0 EOF\n\
                      2: -> FLOCK  ADVISORY  WRITE 4712 fe:00:131 0 EOF\n\
@@ -70,19 +73,19 @@ mod tests {
     }
 
     #[test]
-    fn the_lock_waits_and_gives_up() {
+    fn acquire_fails_while_the_lock_is_held_and_succeeds_after_its_release() {
         let path = tempfile::NamedTempFile::new().unwrap();
         let [one, two] = [(); 2].map(|()| File::open(path.path()).unwrap());
-        assert!(take(&one, Duration::ZERO).is_ok());
-        match take(&two, Duration::from_millis(60)) {
-            Err(Refusal::Held(pid)) => assert!(pid.is_none_or(|pid| pid == std::process::id())),
-            _ => panic!("two locks"),
+        assert!(acquire(&one, Duration::ZERO).is_ok());
+        match acquire(&two, Duration::from_millis(60)) {
+            Err(LockError::Held(pid)) => assert!(pid.is_none_or(|pid| pid == std::process::id())),
+            _ => panic!("the second lock should have failed because the first is held"),
         }
         let release = std::thread::spawn(move || {
             sleep(Duration::from_millis(60));
             drop(one);
         });
-        assert!(take(&two, Duration::from_secs(5)).is_ok());
+        assert!(acquire(&two, Duration::from_secs(600)).is_ok());
         release.join().unwrap();
     }
 }

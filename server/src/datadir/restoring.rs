@@ -1,8 +1,9 @@
-//! A data directory that a snapshot is restored to.
+//! Creation of a data directory for a snapshot restore.
 //!
-//! It comes into being as at a first start, but one that ends on the way must not be taken for a fresh member: that would
-//! serve an empty cluster in place of what was to come back. So a file says what is going on, before anything else is there
-//! and until all is.
+//! The directory is created as on a first start. However, an interrupted first start is simply repeated,
+//! whereas an interrupted restore must not turn into an empty cluster. The file `restoring` therefore is
+//! created before any other file and removed last, and the server does not start on an uncommitted directory
+//! that contains it.
 
 use std::fs;
 use std::path::Path;
@@ -10,24 +11,33 @@ use std::path::Path;
 use super::{DataDir, DataDirError, Identity, RESTORING, make_dir, sync_dir};
 
 impl DataDir {
-    /// Begins a directory, in an empty place, that no server starts on before [`DataDir::end_restoring`].
+    /// Creates a data directory for a restore. No server starts on it until [`DataDir::end_restoring`] is
+    /// called. The caller must have checked that `path` is empty or does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails for the same reasons as [`DataDir::create`].
     pub fn begin_restoring(
         path: &Path,
         wal_dir: Option<&Path>,
         identity: Identity,
     ) -> Result<DataDir, DataDirError> {
         make_dir(path)?;
-        let sign = path.join(RESTORING);
-        fs::write(&sign, []).map_err(|error| DataDirError::Io(sign, "create", error))?;
+        let marker = path.join(RESTORING);
+        fs::write(&marker, []).map_err(|error| DataDirError::Io(marker, "create", error))?;
         sync_dir(path)?;
         DataDir::create(path, wal_dir, identity)
     }
 
-    /// All is there, and durable.
+    /// Marks the restore as complete. All restored files must already be durable.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DataDirError::Io`] if a file operation fails.
     pub fn end_restoring(mut self) -> Result<(), DataDirError> {
         self.commit(None)?;
-        let sign = self.path.join(RESTORING);
-        fs::remove_file(&sign).map_err(|error| DataDirError::Io(sign, "remove", error))?;
+        let marker = self.path.join(RESTORING);
+        fs::remove_file(&marker).map_err(|error| DataDirError::Io(marker, "remove", error))?;
         sync_dir(&self.path)
     }
 }
@@ -38,13 +48,13 @@ mod tests {
     use crate::datadir::{Found, inspect};
 
     #[test]
-    fn what_was_restored_by_half_is_no_fresh_member() {
+    fn incomplete_restore_is_not_treated_as_a_new_member() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("data");
         let identity = Identity { cluster_id: 1, member_id: 2, founders: Vec::new() };
         let dir = DataDir::begin_restoring(&path, None, identity.clone()).unwrap();
         let error = inspect(&path, None).unwrap_err().to_string();
-        assert!(error.contains("holds a part of a snapshot"), "{error}");
+        assert!(error.contains("contains an incomplete snapshot restore"), "{error}");
         dir.end_restoring().unwrap();
         assert_eq!(inspect(&path, None).unwrap().found, Found::Ours(identity));
         assert!(!path.join(RESTORING).exists());

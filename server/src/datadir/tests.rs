@@ -1,4 +1,4 @@
-//! Every kind of directory a start may meet.
+//! Tests of each state in which startup can find a data directory.
 
 use super::*;
 
@@ -10,18 +10,18 @@ fn dir() -> (tempfile::TempDir, PathBuf) {
     (parent, path)
 }
 
-fn created(path: &Path) {
+fn initialize(path: &Path) {
     let mut data = DataDir::create(path, None, ID).unwrap();
-    write_log(data.log_dir());
+    write_wal(data.log_dir());
     data.commit(None).unwrap();
 }
 
-/// What stands for a log here.
-fn write_log(dir: &Path) {
+/// Writes a file with the name of a WAL segment. Its contents are never read.
+fn write_wal(dir: &Path) {
     fs::write(dir.join("0000000000000001.log"), "blocks").unwrap();
 }
 
-/// Lays `entries` (a trailing slash is a folder) and inspects.
+/// Creates `entries` in a new directory and inspects it. A trailing slash denotes a subdirectory.
 fn inspect_with(entries: &[&str]) -> Result<Inspection, DataDirError> {
     let (_parent, path) = dir();
     fs::create_dir_all(&path).unwrap();
@@ -36,7 +36,7 @@ fn inspect_with(entries: &[&str]) -> Result<Inspection, DataDirError> {
 }
 
 #[test]
-fn what_was_never_a_member_is_fresh() {
+fn missing_or_empty_directory_is_fresh() {
     for (entries, strangers) in [(&[] as &[&str], &[] as &[&str]), (&["lost+found/"], &["lost+found"])] {
         let inspection = inspect_with(entries).unwrap();
         assert_eq!(inspection.found, Found::Fresh, "{entries:?}");
@@ -46,23 +46,23 @@ fn what_was_never_a_member_is_fresh() {
 }
 
 #[test]
-fn our_note_alone_is_fresh() {
+fn directory_with_only_the_marker_file_is_fresh() {
     let (_parent, path) = dir();
     fs::create_dir_all(&path).unwrap();
-    fs::write(path.join(NOTE), NOTE_TEXT).unwrap();
+    fs::write(path.join(MARKER), MARKER_TEXT).unwrap();
     assert_eq!(inspect(&path, None).unwrap().found, Found::Fresh);
 }
 
 #[test]
-fn nothing_is_started_over() {
+fn directory_with_unexpected_contents_is_rejected() {
     for (entries, text) in [
-        (&["member/"] as &[&str], "holds the data of an etcd (member/ is a directory)"),
-        (&["member/", "identity"], "holds the data of an etcd"),
-        (&["member"], "holds files of something else (member)"),
-        (&["x.db"], "holds files of something else (x.db)"),
-        (&["lost+found/", "proxy/"], "holds files of something else (lost+found, proxy)"),
-        (&["member", "index.db"], "has lost its file identity but still holds index.db, member"),
-        (&["log/"], "has lost its file identity but still holds log"),
+        (&["member/"] as &[&str], "contains etcd data (member/ is a directory)"),
+        (&["member/", "identity"], "contains etcd data"),
+        (&["member"], "contains unknown files (member)"),
+        (&["x.db"], "contains unknown files (x.db)"),
+        (&["lost+found/", "proxy/"], "contains unknown files (lost+found, proxy)"),
+        (&["member", "index.db"], "has no identity file but still contains index.db, member"),
+        (&["log/"], "has no identity file but still contains log"),
         (&["identity"], "not an identity file"),
     ] {
         let error = inspect_with(entries).unwrap_err().to_string();
@@ -71,7 +71,7 @@ fn nothing_is_started_over() {
 }
 
 #[test]
-fn a_first_start_in_steps() {
+fn directory_is_unfinished_until_it_is_committed() {
     let (_parent, path) = dir();
     let mut data = DataDir::create(&path, None, ID).unwrap();
     assert_eq!(inspect(&path, None).unwrap().found, Found::Unfinished);
@@ -87,7 +87,7 @@ fn a_first_start_in_steps() {
 }
 
 #[test]
-fn an_unfinished_start_is_begun_again() {
+fn unfinished_directory_is_cleared_and_created_again() {
     let (_parent, path) = dir();
     let data = DataDir::create(&path, None, Identity { cluster_id: 7, member_id: 7, ..ID }).unwrap();
     fs::write(data.log_dir().join("segment"), "half").unwrap();
@@ -101,13 +101,13 @@ fn an_unfinished_start_is_begun_again() {
 }
 
 #[test]
-fn two_starts_exclude_each_other() {
+fn locked_directory_cannot_be_created_or_opened_again() {
     let (_parent, path) = dir();
     let mut first = DataDir::create(&path, None, ID).unwrap();
     assert!(matches!(DataDir::create(&path, None, ID), Err(DataDirError::Locked(..))));
-    write_log(first.log_dir());
+    write_wal(first.log_dir());
     first.commit(None).unwrap();
-    // The lock has followed the file through its rename.
+    // The lock is still held after the identity file has been renamed.
     let error = DataDir::open(&path, None, Duration::ZERO).unwrap_err();
     assert!(error.to_string().contains("is in use by "), "{error}");
     drop(first);
@@ -115,54 +115,54 @@ fn two_starts_exclude_each_other() {
 }
 
 #[test]
-fn a_faster_start_is_not_cleared_away() {
+fn create_does_not_clear_a_directory_that_was_initialized_concurrently() {
     let (_parent, path) = dir();
-    created(&path);
+    initialize(&path);
     fs::write(path.join(INDEX), "data").unwrap();
-    assert!(matches!(DataDir::create(&path, None, ID), Err(DataDirError::Appeared(_))));
+    assert!(matches!(DataDir::create(&path, None, ID), Err(DataDirError::InitializedConcurrently(_))));
     assert!(path.join(INDEX).exists());
 }
 
 #[test]
-fn a_log_may_lie_elsewhere() {
+fn wal_can_be_outside_the_data_directory() {
     let (_parent, path) = dir();
     let wal = path.with_file_name("wal");
     let data = DataDir::create(&path, Some(&wal), ID).unwrap();
     assert_eq!(data.log_dir(), wal);
-    assert!(wal.is_dir() && !path.join(LOG).exists());
+    assert!(wal.is_dir() && !path.join(WAL).exists());
 }
 
 #[test]
-fn a_member_without_its_log_is_refused_and_nothing_is_made() {
+fn missing_wal_is_rejected_without_creating_anything() {
     let (_parent, path) = dir();
-    created(&path);
+    initialize(&path);
     let wal = path.with_file_name("not-mounted");
-    let refused = || {
+    let rejected = || {
         let error = DataDir::open(&path, Some(&wal), Duration::ZERO).unwrap_err().to_string();
-        assert!(error.contains("its log is not in") && error.contains("--wal-dir"), "{error}");
+        assert!(error.contains("its WAL was not found in") && error.contains("--wal-dir"), "{error}");
     };
-    refused();
+    rejected();
     assert!(!wal.exists());
     fs::create_dir(&wal).unwrap();
     fs::write(wal.join("0000000000000001.spare"), "zeroes").unwrap();
-    refused();
-    write_log(&wal);
+    rejected();
+    write_wal(&wal);
     assert_eq!(DataDir::open(&path, Some(&wal), Duration::ZERO).unwrap().log_dir(), wal);
 }
 
 #[test]
-fn one_log_has_one_member() {
+fn two_members_cannot_share_a_wal_directory() {
     let (_parent, path) = dir();
     let (other, wal) = (path.with_file_name("other"), path.with_file_name("wal"));
     let mut first = DataDir::create(&path, Some(&wal), ID).unwrap();
-    write_log(&wal);
+    write_wal(&wal);
     first.commit(None).unwrap();
-    created(&other);
-    for refused in [
+    initialize(&other);
+    for rejected in [
         DataDir::open(&other, Some(&wal), Duration::ZERO),
         DataDir::create(&path.with_file_name("third"), Some(&wal), ID),
     ] {
-        let error = refused.unwrap_err().to_string();
+        let error = rejected.unwrap_err().to_string();
         assert!(error.contains("/wal is in use by "), "{error}");
     }
     drop(first);
@@ -170,7 +170,7 @@ fn one_log_has_one_member() {
 }
 
 #[test]
-fn the_reserve_is_given_once() {
+fn reserve_is_released_only_once() {
     let (_parent, path) = dir();
     let data = DataDir::create(&path, None, ID).unwrap();
     assert!(!data.give_reserve().unwrap());
@@ -180,9 +180,9 @@ fn the_reserve_is_given_once() {
 }
 
 #[test]
-fn strangers_beside_data_and_open_doors_are_told() {
+fn inspection_reports_unknown_files_and_permissive_mode() {
     let (_parent, path) = dir();
-    created(&path);
+    initialize(&path);
     fs::create_dir(path.join("backup")).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     let inspection = inspect(&path, None).unwrap();
@@ -191,11 +191,11 @@ fn strangers_beside_data_and_open_doors_are_told() {
     assert_eq!(inspection.open_to_others, Some(0o755));
 }
 
-/// Etcd's `MkdirAll(member/snap)` fails over a file called `member`: that is what the note is for.
+/// etcd calls `MkdirAll(member/snap)` at startup. The marker file exists to make that call fail.
 #[test]
-fn etcd_cannot_make_its_folder_here() {
+fn marker_file_prevents_etcd_from_creating_its_directory() {
     let (_parent, path) = dir();
-    created(&path);
+    initialize(&path);
     assert!(fs::create_dir_all(path.join("member/snap")).is_err());
-    assert!(fs::read_to_string(path.join(NOTE)).unwrap().contains("not of etcd"));
+    assert!(fs::read_to_string(path.join(MARKER)).unwrap().contains("not of etcd"));
 }

@@ -54,10 +54,7 @@ use net::service::{self, Front};
 use tuning::probe::limits::{Descriptors, open_files};
 use tuning::profile::Profile;
 
-use crate::bootstrap::addresses::{LOOK_UP_MAX, resolve_by_system};
-use crate::bootstrap::discovery::srv::look_up_by_system;
-use crate::bootstrap::fetch::{Connection, connect_plainly};
-use crate::bootstrap::{self, Outside};
+use crate::bootstrap::bootstrap;
 use crate::config::flags::Failure;
 use crate::config::{Allowed, Config, Security};
 use crate::conn;
@@ -196,7 +193,7 @@ fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Result<Prepared,
     let (identity, joined) = match inspection.found {
         Found::Ours(_) => (None, Vec::new()),
         Found::Fresh | Found::Unfinished => {
-            let (identity, joined) = introduce(config, peer_tls.as_ref().map(|(_, ends)| ends), log)?;
+            let (identity, joined) = bootstrap(config, peer_tls.as_ref().map(|(_, ends)| ends), log)?;
             (Some(identity), joined)
         }
     };
@@ -304,7 +301,7 @@ fn open_tls(
     if security.is_empty() && security.trusted_ca_file.is_empty() {
         return Ok(None);
     }
-    let (files, ends) = Files::open(security, &config.tls, log).map_err(refuse)?;
+    let (files, ends) = Files::open(security, &config.tls, log).map_err(|error| refuse(error.to_string()))?;
     log.info(starting, &[("tls-info", &files.to_string()), ("cipher-suites", &config.cipher_suites)]);
     Ok(Some((files, ends)))
 }
@@ -313,25 +310,6 @@ fn open_tls(
 fn record(path: &Path) -> Result<Recorder, Failure> {
     Recorder::create(path)
         .map_err(|error| refuse(format!("--kontiki-record-disk={}: {error}", path.display())))
-}
-
-/// Who a member is that starts for the first time, and whom it joins.
-fn introduce(
-    config: &Config,
-    peer_tls: Option<&Ends>,
-    log: &Logger,
-) -> Result<(Identity, Vec<Member>), Failure> {
-    let deadline = Instant::now() + LOOK_UP_MAX;
-    let resolve = |host: &str| resolve_by_system(host, deadline);
-    let connect = |url: &Url, timeout| -> io::Result<Box<dyn Connection>> {
-        let connection = connect_plainly(url, timeout)?;
-        match url.scheme().is_secure() {
-            true => Ok(Box::new(tls::secure_blocking(peer_tls, connection, url.host())?)),
-            false => Ok(connection),
-        }
-    };
-    let outside = Outside { resolve: &resolve, connect: &connect, look_up: &look_up_by_system, log };
-    bootstrap::plan(config, outside)
 }
 
 /// `--force-new-cluster`: the others are gone for good. The inner error is for a disk that has no room.

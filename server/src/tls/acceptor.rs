@@ -1,4 +1,4 @@
-//! The listener's side: connections as they come, or through a handshake.
+//! The server side of TLS: runs the handshake on accepted connections and logs the ones that are rejected.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,80 +8,90 @@ use std::time::{Duration, Instant};
 
 use net::tls::names::Names;
 
-use super::handshake::{self, Failure};
-use super::{Kind, Shared, san_check};
+use super::handshake::{self, HANDSHAKE_TIMEOUT, HandshakeFailure};
+use super::san_check;
+use super::state::{Kind, TlsState};
 use crate::runtime::Stream;
 use crate::telemetry::logging::Value;
 
-/// A handshake may take so long, as in etcd since GHSA-6vch-q96h-7gc3.
-pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
+/// The time limit for the DNS lookups that match a peer's address to its certificate. It is about as long as
+/// the system resolver waits for a name server that is down.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Name servers may take so long to say where a member comes from: about as long as the system waits for one that is gone.
-const LOOK_UP_TIME_MAX: Duration = Duration::from_secs(30);
-
-/// Lets connections in. Cheap to clone.
+/// Performs the TLS handshake on accepted connections, or passes them through if TLS is not configured. It is
+/// cheap to clone.
 #[derive(Clone)]
-pub struct Door(Option<Rc<Shared>>);
+pub struct Door(Option<Rc<TlsState>>);
 
 impl Door {
-    /// Lets everyone in as they come.
+    /// Creates an acceptor that returns connections unchanged.
     pub fn plain() -> Door {
         Door(None)
     }
 
-    pub(super) fn secure(shared: &Rc<Shared>) -> Door {
-        Door(Some(Rc::clone(shared)))
+    pub(super) fn with_tls(state: &Rc<TlsState>) -> Door {
+        Door(Some(Rc::clone(state)))
     }
 
-    /// The connection as it is to be used from here on. Who is turned away is told and logged here; the error is for
-    /// those who count.
+    /// Runs the handshake on `stream` and returns the stream to use from now on.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the handshake fails or times out, or if a peer's address does not match its certificate. The
+    /// rejection has already been logged, so the caller only needs to count it.
     pub async fn accept(&self, stream: Stream) -> io::Result<Stream> {
         let Some(tls) = &self.0 else { return Ok(stream) };
         stream.set_nodelay();
         let remote = stream.peer_addr();
-        let entering = async {
-            let greeted = tls.runtime.in_time(HANDSHAKE_TIME_MAX, handshake::accept(tls, stream)).await;
-            let stream = greeted.ok_or_else(late)??;
+        let accept_and_verify = async {
+            let result = tls.runtime.in_time(HANDSHAKE_TIMEOUT, handshake::accept(tls, stream)).await;
+            let stream = result.ok_or_else(timed_out)??;
             check_address(tls, &stream, remote).await?;
             Ok(stream)
         };
-        entering.await.map_err(|failure: Failure| {
-            log(tls, remote, &failure);
-            io::Error::other(failure.why)
+        accept_and_verify.await.map_err(|failure: HandshakeFailure| {
+            log_rejection(tls, remote, &failure);
+            io::Error::other(failure.message)
         })
     }
 }
 
-fn late() -> Failure {
+fn timed_out() -> HandshakeFailure {
     io::Error::new(io::ErrorKind::TimedOut, "i/o timeout").into()
 }
 
-/// A member comes from where its certificate says.
-async fn check_address(tls: &Shared, stream: &Stream, remote: Option<SocketAddr>) -> Result<(), Failure> {
+/// Checks that the remote address matches the subject alternative names in the client certificate. The check
+/// applies only to TCP connections from peers that presented a certificate.
+async fn check_address(
+    tls: &TlsState,
+    stream: &Stream,
+    remote: Option<SocketAddr>,
+) -> Result<(), HandshakeFailure> {
     let (true, Some(remote), Some(certificate)) = (tls.checks_addresses, remote, stream.peer_certificate())
     else {
         return Ok(());
     };
-    let (names, caller) = (Names::of(certificate), remote.ip());
-    let checked = match san_check::judge(&names, caller) {
-        Some(verdict) => verdict,
-        None if tls.fitting.has(&names.dns, caller) => Ok(()),
+    let (names, peer) = (Names::of(certificate), remote.ip());
+    let checked = match san_check::check_without_dns(&names, peer) {
+        Some(result) => result,
+        None if tls.san_cache.contains(&names.dns, peer) => Ok(()),
         None => {
-            let (fitting, dns) = (Arc::clone(&tls.fitting), names.dns.clone());
-            let looking = tls.lookups.run(tls.runtime, move || fitting.look_up(&dns, caller));
-            tls.runtime.in_time(LOOK_UP_TIME_MAX, looking).await.ok_or_else(late)?
+            let (san_cache, dns) = (Arc::clone(&tls.san_cache), names.dns.clone());
+            let lookup = tls.lookups.run(tls.runtime, move || san_cache.look_up(&dns, peer));
+            tls.runtime.in_time(LOOKUP_TIMEOUT, lookup).await.ok_or_else(timed_out)?
         }
     };
-    checked.map_err(|why| Failure {
-        why,
-        is_end: false,
+    checked.map_err(|error| HandshakeFailure {
+        message: error.to_string(),
+        is_eof: false,
         server_name: String::new(),
         names: Some(Box::new(names)),
     })
 }
 
-/// etcd's line, but once a minute for each source.
-fn log(tls: &Shared, remote: Option<SocketAddr>, failure: &Failure) {
+/// Logs a rejected connection with etcd's message, at most once a minute for each source address. A client
+/// that merely disconnected is logged at debug level.
+fn log_rejection(tls: &TlsState, remote: Option<SocketAddr>, failure: &HandshakeFailure) {
     let msg = match tls.kind {
         Kind::Client => "rejected connection on client endpoint",
         Kind::Peer => "rejected connection on peer endpoint",
@@ -95,13 +105,13 @@ fn log(tls: &Shared, remote: Option<SocketAddr>, failure: &Failure) {
         fields.push(("ip-addresses", &addresses));
         fields.push(("dns-names", &names.dns));
     }
-    fields.push(("error", &failure.why));
-    if failure.is_end {
+    fields.push(("error", &failure.message));
+    if failure.is_eof {
         return tls.log.debug(msg, &fields);
     }
-    let silent = tls.rejections.borrow_mut().note(Instant::now(), remote.map(|remote| remote.ip()));
-    if let Some(silent) = silent {
-        fields.push(("not-logged-before", &silent));
+    let suppressed = tls.rejections.borrow_mut().record(Instant::now(), remote.map(|remote| remote.ip()));
+    if let Some(suppressed) = suppressed {
+        fields.push(("not-logged-before", &suppressed));
         tls.log.warn(msg, &fields);
     }
 }

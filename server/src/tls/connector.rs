@@ -1,49 +1,41 @@
-//! The dialler's side.
+//! The client side of TLS: runs the handshake on outgoing peer connections.
 
-use std::io::{self, Read, Write};
+use std::io;
 use std::rc::Rc;
 
-use rustls::{ClientConnection, StreamOwned};
-
-use super::acceptor::HANDSHAKE_TIME_MAX;
-use super::{Ends, Shared, handshake};
+use super::error::TlsError;
+use super::handshake::{self, HANDSHAKE_TIMEOUT};
+use super::state::TlsState;
 use crate::runtime::Stream;
 
-const NOBODY_TRUSTED: &str = "it speaks TLS, and no flag says whom to trust: --peer-trusted-ca-file";
-
-/// Secures connections that we begin. Cheap to clone.
+/// Performs the TLS handshake on outgoing connections. It is cheap to clone.
 #[derive(Clone)]
-pub struct Dialer(Option<Rc<Shared>>);
+pub struct Dialer(Option<Rc<TlsState>>);
 
 impl Dialer {
-    /// Trusts nobody: no flag says whom to.
+    /// Creates a connector for a server without TLS settings. Every handshake fails.
     pub fn plain() -> Dialer {
         Dialer(None)
     }
 
-    pub(super) fn secure_by(shared: &Rc<Shared>) -> Dialer {
-        Dialer(Some(Rc::clone(shared)))
+    pub(super) fn with_tls(state: &Rc<TlsState>) -> Dialer {
+        Dialer(Some(Rc::clone(state)))
     }
 
-    /// For URLs of a secure scheme: the connection as it is to be used from here on. `host` is the name or address that
-    /// was dialled, without port, and must be in the certificate of who answers.
+    /// Runs the handshake on `stream`, which leads to an `https` or `unixs` URL, and returns the stream to
+    /// use from now on.
+    ///
+    /// `host` is the name or IP address from the URL, without the port. The server's certificate must be
+    /// valid for it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if TLS is not configured, or if the handshake fails or takes longer than 10 seconds.
     pub async fn secure(&self, stream: Stream, host: &str) -> io::Result<Stream> {
-        let tls = self.0.as_ref().ok_or_else(|| io::Error::other(NOBODY_TRUSTED))?;
+        let tls = self.0.as_ref().ok_or_else(|| io::Error::other(TlsError::PeerCaMissing))?;
         stream.set_nodelay();
-        let secured = tls.runtime.in_time(HANDSHAKE_TIME_MAX, handshake::connect(tls, stream, host)).await;
+        let secured = tls.runtime.in_time(HANDSHAKE_TIMEOUT, handshake::connect(tls, stream, host)).await;
         let secured = secured.ok_or(io::ErrorKind::TimedOut)?;
-        secured.map_err(|failure| io::Error::other(failure.why))
+        secured.map_err(|failure| io::Error::other(failure.message))
     }
-}
-
-/// The same before there is an executor: reads and writes of what is returned block, and the first one does the
-/// handshake.
-pub fn secure_blocking<S: Read + Write>(
-    ends: Option<&Ends>,
-    stream: S,
-    host: &str,
-) -> io::Result<StreamOwned<ClientConnection, S>> {
-    let ends = ends.ok_or_else(|| io::Error::other(NOBODY_TRUSTED))?;
-    let session = ends.client.connect(host).map_err(io::Error::other)?;
-    Ok(StreamOwned::new(session, stream))
 }

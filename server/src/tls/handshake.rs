@@ -1,54 +1,60 @@
-//! What is said before anything else. rustls does no IO: here bytes go between its session and a socket, and whatever
-//! it computes happens on a background thread.
+//! Drives a TLS handshake over a socket.
+//!
+//! rustls does no I/O, so this module moves bytes between the rustls session and the socket. The steps that
+//! involve cryptography run on a background thread.
 
 use std::future::poll_fn;
 use std::io;
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use net::gocompat::tls_errors;
 use net::tls::names::Names;
 use rustls::server::Acceptor;
 use rustls::{Connection, Error};
 
-use super::Shared;
+use super::state::TlsState;
 use crate::runtime::tls_stream::{Waiting, or_wait, send};
 use crate::runtime::{Secured, Stream};
 
-/// Why there is no session.
+/// The time limit for a handshake, as in etcd.
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The details of a failed handshake, as needed for etcd's `rejected connection` log message.
 #[derive(Debug)]
-pub(super) struct Failure {
-    /// In Go's words.
-    pub why: String,
-    /// The other side just went away.
-    pub is_end: bool,
-    /// The name it asked for.
+pub(super) struct HandshakeFailure {
+    /// The error message, worded as in Go's `crypto/tls`.
+    pub message: String,
+    /// Whether the other side simply closed or reset the connection.
+    pub is_eof: bool,
+    /// The server name (SNI) that the client requested. It is empty if unknown.
     pub server_name: String,
-    /// Who it said it was, if that was what failed.
+    /// The names in the other side's certificate, if that certificate was the reason for the rejection.
     pub names: Option<Box<Names>>,
 }
 
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Failure {
-        let is_end = matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset);
-        let why = if is_end { "EOF".to_owned() } else { error.to_string() };
-        Failure { why, is_end, server_name: String::new(), names: None }
+impl From<io::Error> for HandshakeFailure {
+    fn from(error: io::Error) -> HandshakeFailure {
+        let is_eof = matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset);
+        let message = if is_eof { "EOF".to_owned() } else { error.to_string() };
+        HandshakeFailure { message, is_eof, server_name: String::new(), names: None }
     }
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        let names = tls_errors::refused(&error).map(|refusal| refusal.names.clone());
-        Failure {
-            why: tls_errors::say(&error),
-            is_end: false,
+impl From<Error> for HandshakeFailure {
+    fn from(error: Error) -> HandshakeFailure {
+        let names = tls_errors::refused(&error).map(|rejection| rejection.names.clone());
+        HandshakeFailure {
+            message: tls_errors::say(&error),
+            is_eof: false,
             server_name: String::new(),
             names: names.map(Box::new),
         }
     }
 }
 
-/// Lets a caller in, if its greeting and its certificate are in order.
-pub(super) async fn accept(tls: &Shared, mut socket: Stream) -> Result<Stream, Failure> {
+/// Runs the server side of the handshake, including verification of the client certificate.
+pub(super) async fn accept(tls: &TlsState, mut socket: Stream) -> Result<Stream, HandshakeFailure> {
     let mut acceptor = Acceptor::default();
     let accepted = loop {
         let received =
@@ -60,9 +66,9 @@ pub(super) async fn accept(tls: &Shared, mut socket: Stream) -> Result<Stream, F
             Ok(Some(accepted)) => break accepted,
             Ok(None) => {}
             Err((error, mut alert)) => {
-                // As in Go, who speaks no TLS is told nothing.
+                // Like Go, send no alert to a client that is not using TLS at all.
                 if !tls_errors::is_foreign(&error) {
-                    last_words(&mut socket, |out| alert.write(out));
+                    send_alert(&mut socket, |out| alert.write(out));
                 }
                 return Err(error.into());
             }
@@ -70,26 +76,31 @@ pub(super) async fn accept(tls: &Shared, mut socket: Stream) -> Result<Stream, F
     };
     let hello = accepted.client_hello();
     let server_name = hello.server_name().unwrap_or_default().to_owned();
-    let config = tls.ends.borrow().server.as_ref().map(|server| server.greet(&hello));
-    let config = config.expect("a door is made of files with a certificate, and keeps the last good ones");
+    let config = tls.configs.borrow().server.as_ref().map(|server| server.greet(&hello));
+    let config = config
+        .expect("a TLS listener always has a server certificate, because a failed reload keeps the old one");
     let outcome = match tls.compute(move || accepted.into_connection(config)).await {
         Ok(session) => finish(tls, socket, Connection::Server(session)).await,
         Err((error, mut alert)) => {
-            last_words(&mut socket, |out| alert.write(out));
+            send_alert(&mut socket, |out| alert.write(out));
             Err(error.into())
         }
     };
-    outcome.map_err(|failure| Failure { server_name, ..failure })
+    outcome.map_err(|failure| HandshakeFailure { server_name, ..failure })
 }
 
-/// Greets a listener.
-pub(super) async fn connect(tls: &Shared, socket: Stream, host: &str) -> Result<Stream, Failure> {
-    let session = tls.ends.borrow().client.connect(host).map_err(io::Error::other)?;
+/// Runs the client side of the handshake with the server `host`.
+pub(super) async fn connect(tls: &TlsState, socket: Stream, host: &str) -> Result<Stream, HandshakeFailure> {
+    let session = tls.configs.borrow().client.connect(host).map_err(io::Error::other)?;
     finish(tls, socket, Connection::Client(session)).await
 }
 
-/// Goes on until both sides have said all.
-async fn finish(tls: &Shared, mut socket: Stream, mut session: Connection) -> Result<Stream, Failure> {
+/// Exchanges handshake messages until the handshake is complete.
+async fn finish(
+    tls: &TlsState,
+    mut socket: Stream,
+    mut session: Connection,
+) -> Result<Stream, HandshakeFailure> {
     loop {
         poll_fn(|context| send(&mut session, &mut socket, context)).await?;
         if !session.is_handshaking() {
@@ -107,14 +118,14 @@ async fn finish(tls: &Shared, mut socket: Stream, mut session: Connection) -> Re
         let processed;
         (session, processed) = tls.compute(process).await;
         if let Err(error) = processed {
-            last_words(&mut socket, |out| session.write_tls(out));
+            send_alert(&mut socket, |out| session.write_tls(out));
             return Err(error.into());
         }
     }
 }
 
-/// Tells the other side why, if its socket takes it now.
-fn last_words(socket: &mut Stream, write: impl FnOnce(&mut dyn io::Write) -> io::Result<usize>) {
+/// Sends a TLS alert if the socket accepts it without blocking. Errors are ignored.
+fn send_alert(socket: &mut Stream, write: impl FnOnce(&mut dyn io::Write) -> io::Result<usize>) {
     let context = &mut Context::from_waker(Waker::noop());
     let _ = write(&mut Waiting { socket, context });
 }

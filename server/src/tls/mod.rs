@@ -1,124 +1,44 @@
-//! TLS on sockets: who comes in, whom we dial, and files that change meanwhile.
+//! TLS for client and peer connections: loading and reloading the files, and running handshakes on sockets.
 //!
-//! What is allowed and by which configuration of rustls is decided in `net::tls`, out of bytes. Here files become those
-//! bytes, and sockets go through handshakes. A handshake costs up to a millisecond of computing, a thousand at once a
-//! second; that happens on background threads, few at a time, so that the state core and the disk go on.
+//! `net::tls` builds the rustls configurations from the contents of the files, and decides which certificates
+//! are accepted. This module does the I/O around it. [`TlsFiles`] reads the files and detects changes,
+//! [`TlsAcceptor`] secures incoming connections, and [`TlsConnector`] secures outgoing peer connections.
+//!
+//! One handshake costs up to a millisecond of CPU time, so a thousand simultaneous connections would stall
+//! an event loop for a second. The cryptography therefore runs on a small number of background threads.
+//! `docs/internals/tls.md` describes the design.
 
-// The files that flags name.
-mod reload;
-
-// A certificate of our own making.
-mod self_signed;
-
-// What is said before anything else.
-mod handshake;
-
-// Whether a member's address fits its certificate.
-mod san_check;
-
-// The listener's side.
 mod acceptor;
-
-// The dialler's side.
 mod connector;
-
-// Who is turned away.
+mod error;
+mod handshake;
 mod rejections;
+mod reload;
+mod san_check;
+mod self_signed;
+mod state;
 
-use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::time::Duration;
 
 pub use acceptor::Door;
-pub use connector::{Dialer, secure_blocking};
+pub use connector::Dialer;
+pub use error::TlsError;
 pub use reload::{Ends, Files};
+pub use state::Kind;
 
-use crate::runtime::{HANDSHAKES_MAX, LOOKUPS_MAX, Runtime, Workers, half_of_processors};
+use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;
-use rejections::Rejections;
-use san_check::Fitting;
+use state::TlsState;
 
-/// Files are looked at this often. What changed holds for new connections within two looks.
-const LOOK_INTERVAL: Duration = Duration::from_millis(300);
-
-/// Connections of one kind: of clients, or of members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Clients come.
-    Client,
-    /// Members come and are dialled.
-    Peer,
-}
-
-/// TLS of one kind of connection, while the server runs.
-struct Shared {
-    runtime: Runtime,
-    log: Logger,
-    kind: Kind,
-    /// What holds for new connections.
-    ends: RefCell<Ends>,
-    /// Whether a caller's address must fit its certificate.
-    checks_addresses: bool,
-    /// Those that were found to do so.
-    fitting: Arc<Fitting>,
-    /// For name servers.
-    lookups: Workers,
-    /// For handshakes.
-    computing: Workers,
-    rejections: RefCell<Rejections>,
-}
-
-/// Both sides for the executor this is called on, which also looks after the files from now on. Without files everyone
-/// comes in as they are, and nobody behind TLS is dialled.
+/// Creates the acceptor and the connector for the calling thread, and spawns a task on that thread that
+/// reloads the files when they change.
+///
+/// If `files` is `None`, the acceptor passes connections through unchanged and the connector always fails.
 pub fn open(runtime: Runtime, log: &Logger, kind: Kind, files: Option<(Files, Ends)>) -> (Door, Dialer) {
-    let Some((files, ends)) = files else { return (Door::plain(), Dialer::plain()) };
-    let shared = Rc::new(Shared {
-        runtime,
-        log: log.clone(),
-        kind,
-        ends: RefCell::new(ends),
-        checks_addresses: files.checks_addresses(),
-        fitting: Arc::default(),
-        lookups: Workers::new(LOOKUPS_MAX),
-        computing: Workers::new(half_of_processors().min(HANDSHAKES_MAX / 2)),
-        rejections: RefCell::default(),
-    });
-    runtime.spawn_local(Rc::clone(&shared).keep_fresh(files));
-    (Door::secure(&shared), Dialer::secure_by(&shared))
-}
-
-impl Shared {
-    /// Follows the files for as long as the process lives.
-    async fn keep_fresh(self: Rc<Shared>, mut files: Files) {
-        loop {
-            self.runtime.sleep(LOOK_INTERVAL).await;
-            let look = move || {
-                let news = files.look();
-                (files, news)
-            };
-            let news;
-            (files, news) = self.runtime.spawn_blocking(look).await;
-            match news {
-                None => {}
-                Some(Ok(ends)) => {
-                    *self.ends.borrow_mut() = ends;
-                    let msg = "TLS files have changed; new connections go by them";
-                    self.log.info(msg, &[("tls-info", &files.to_string())]);
-                }
-                Some(Err(error)) => {
-                    let msg =
-                        "TLS files have changed and cannot be used; new connections go by the last good ones";
-                    self.log.warn(msg, &[("tls-info", &files.to_string()), ("error", &error)]);
-                }
-            }
-        }
-    }
-
-    /// Does what burns processor time elsewhere, in turn with other handshakes.
-    async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        self.computing.run(self.runtime, work).await
-    }
+    let Some((files, configs)) = files else { return (Door::plain(), Dialer::plain()) };
+    let state = Rc::new(TlsState::new(runtime, log.clone(), kind, configs, files.checks_addresses()));
+    runtime.spawn_local(Rc::clone(&state).reload_forever(files));
+    (Door::with_tls(&state), Dialer::with_tls(&state))
 }
 
 #[cfg(test)]

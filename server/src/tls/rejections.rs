@@ -1,4 +1,4 @@
-//! Who was turned away lately: a source speaks in the log once a minute, however often it knocks.
+//! Limits log messages about rejected TLS connections to one per minute for each source address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,33 +6,38 @@ use std::time::Instant;
 
 use crate::telemetry::rate_limit::COMPLAINT_INTERVAL;
 
-/// Sources remembered at once; while so many have spoken, others are counted and not logged.
+/// The maximum number of sources that are tracked. While this many were logged within the interval,
+/// rejections from other sources are not logged.
 const SOURCES_MAX: usize = 256;
 
-/// Sources that have spoken within the interval.
+/// Tracks the sources whose rejections were logged recently.
 #[derive(Debug, Default)]
-pub(super) struct Rejections {
-    /// When they did, and how many times they were silent since. None stands for all without an address.
+pub(super) struct RejectionLogLimiter {
+    /// For each source, the time of its last log message and the number of messages suppressed since then.
+    /// The key `None` stands for all connections without an IP address.
     sources: BTreeMap<Option<IpAddr>, (Instant, u64)>,
 }
 
-impl Rejections {
-    /// A connection of `source` was turned away. If that is to be logged: how often it was not, since the last line.
-    pub(super) fn note(&mut self, now: Instant, source: Option<IpAddr>) -> Option<u64> {
+impl RejectionLogLimiter {
+    /// Records a rejected connection from `source`.
+    ///
+    /// Returns `None` if the log message should be suppressed. Otherwise returns the number of messages that
+    /// were suppressed for this source since its last one.
+    pub(super) fn record(&mut self, now: Instant, source: Option<IpAddr>) -> Option<u64> {
         let is_recent = |since: Instant| now < since + COMPLAINT_INTERVAL;
-        let silent = match self.sources.get_mut(&source) {
-            Some((since, silent)) if is_recent(*since) => {
-                *silent += 1;
+        let suppressed = match self.sources.get_mut(&source) {
+            Some((since, suppressed)) if is_recent(*since) => {
+                *suppressed += 1;
                 return None;
             }
-            known => known.map_or(0, |(_, silent)| *silent),
+            known => known.map_or(0, |(_, suppressed)| *suppressed),
         };
         if self.sources.len() >= SOURCES_MAX {
             self.sources.retain(|_, (since, _)| is_recent(*since));
         }
         (self.sources.len() < SOURCES_MAX).then(|| {
             self.sources.insert(source, (now, 0));
-            silent
+            suppressed
         })
     }
 }
@@ -43,13 +48,13 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_source_speaks_once_a_minute() {
-        let (start, mut rejections) = (Instant::now(), Rejections::default());
-        // (seconds, source) -> the count that goes with a line, if there is one.
+    fn each_source_is_logged_once_a_minute() {
+        let (start, mut rejections) = (Instant::now(), RejectionLogLimiter::default());
+        // `expected` is the suppressed count to log, or `None` if nothing should be logged.
         let mut check = |seconds: u64, source: u8, expected: Option<u64>| {
-            let noted =
-                rejections.note(start + Duration::from_secs(seconds), Some([10, 0, 0, source].into()));
-            assert_eq!(noted, expected, "{seconds} {source}");
+            let result =
+                rejections.record(start + Duration::from_secs(seconds), Some([10, 0, 0, source].into()));
+            assert_eq!(result, expected, "{seconds} {source}");
         };
         check(0, 1, Some(0));
         check(1, 1, None);
@@ -60,14 +65,14 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_is_not_remembered_for_ever() {
-        let (start, mut rejections) = (Instant::now(), Rejections::default());
-        let spoke = |rejections: &mut Rejections, now| {
+    fn tracked_sources_are_bounded_and_expire() {
+        let (start, mut rejections) = (Instant::now(), RejectionLogLimiter::default());
+        let count_logged = |rejections: &mut RejectionLogLimiter, now| {
             (0..1000u32)
-                .filter(|source| rejections.note(now, Some(source.to_be_bytes().into())).is_some())
+                .filter(|source| rejections.record(now, Some(source.to_be_bytes().into())).is_some())
                 .count()
         };
-        assert_eq!(spoke(&mut rejections, start), SOURCES_MAX);
-        assert_eq!(spoke(&mut rejections, start + COMPLAINT_INTERVAL), SOURCES_MAX);
+        assert_eq!(count_logged(&mut rejections, start), SOURCES_MAX);
+        assert_eq!(count_logged(&mut rejections, start + COMPLAINT_INTERVAL), SOURCES_MAX);
     }
 }

@@ -1,8 +1,9 @@
-//! The files that flags name: read at the start, and again when they change.
+//! Loads certificates, keys, CAs and revocation lists at startup, and reloads them when they change.
 //!
-//! etcd reads certificates, keys and revocation lists at every handshake, and authorities never again. Here all are
-//! followed, by their state in the file system, which costs connections nothing. What cannot be used does not count:
-//! the last good files stay in force, so that one who writes them in place, or one after the other, turns nobody away.
+//! etcd reads certificates, keys and revocation lists on every handshake, and reads CAs only at startup.
+//! Kontiki polls the metadata of all these files instead, which adds no cost to a connection. If the changed
+//! files are unusable, the last valid configuration stays in effect. Overwriting the files in place, or one
+//! at a time, therefore does not cause connections to be rejected.
 
 use std::fmt;
 use std::fs::{self, Metadata};
@@ -17,81 +18,88 @@ use net::tls::server::Server;
 use net::tls::verifier::Admission;
 use rustls::RootCertStore;
 
+use super::error::TlsError;
 use super::self_signed;
 use crate::config::Security;
-use crate::config::flags::reason;
 use crate::telemetry::logging::Logger;
 
-/// Both sides of connections, by the files as they were.
+/// The server-side and client-side TLS configurations that were built from one version of the files.
 #[derive(Clone, Debug)]
 pub struct Ends {
-    /// None if there is no certificate to show.
+    /// The configuration for accepted connections, or `None` if no server certificate is configured.
     pub server: Option<Server>,
-    /// The dialler's.
+    /// The configuration for outgoing connections.
     pub client: Client,
 }
 
-/// The files, and how they were last seen.
+/// The TLS files of one kind of connection, and the metadata that they had when they were last read.
 #[derive(Clone, Debug)]
 pub struct Files {
     security: Security,
     protocol: Protocol,
-    seen: Vec<State>,
-    /// Looks since the files last could be used.
+    stamps: Vec<FileStamp>,
+    /// The number of consecutive polls at which the files were unusable.
     failures: u32,
 }
 
-/// What a file system tells of a file that was replaced or written. None if there is nothing.
-type State = Option<(u64, u64, u64, (i64, i64), (i64, i64))>;
+/// The device, inode, size, ctime and mtime of a file, or `None` if the file does not exist. Replacing or
+/// writing the file changes at least one of them.
+type FileStamp = Option<(u64, u64, u64, (i64, i64), (i64, i64))>;
 
-/// Complaints wait for so many looks: a certificate and its key are not replaced in the same instant.
-const FAILURES_FORGIVEN: u32 = 2;
+/// A reload error is reported after this many consecutive failed polls. A single failure is normal, because a
+/// certificate and its key are not replaced at the same instant.
+const FAILURES_BEFORE_REPORT: u32 = 2;
 
 impl Files {
-    /// Reads what `security` names, after making the certificate that it wants made. The error is Go's, and names the
-    /// file.
-    pub fn open(security: &Security, protocol: &Protocol, log: &Logger) -> Result<(Files, Ends), String> {
+    /// Reads the files that `security` names, after generating a self-signed certificate if it asks for one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be read, written or parsed, or if the files do not make a usable configuration.
+    pub fn open(security: &Security, protocol: &Protocol, log: &Logger) -> Result<(Files, Ends), TlsError> {
         let mut security = security.clone();
-        if let Some(own) = security.own.take() {
-            // The others have made theirs too, and nobody vouches for them.
+        if let Some(settings) = security.self_signed.take() {
+            // The other members also use self-signed certificates, so no CA can verify them.
             security.skip_server_verification = true;
-            let (certificate, key) = self_signed::make(&own, log)?;
+            let (certificate, key) = self_signed::ensure_exists(&settings, log)?;
             security.client_cert_file.clone_from(&certificate);
             security.client_key_file.clone_from(&key);
             (security.cert_file, security.key_file) = (certificate, key);
         }
-        let mut files = Files { security, protocol: protocol.clone(), seen: Vec::new(), failures: 0 };
-        files.seen = files.states();
-        let ends = files.read()?;
-        Ok((files, ends))
+        let mut files = Files { security, protocol: protocol.clone(), stamps: Vec::new(), failures: 0 };
+        files.stamps = files.read_stamps();
+        let configs = files.read()?;
+        Ok((files, configs))
     }
 
-    /// Whether a caller's address must fit its certificate.
+    /// Returns true if the address of an incoming connection must match its certificate.
     pub(super) fn checks_addresses(&self) -> bool {
         !self.security.skip_client_san_verification
     }
 
-    /// What the files say now, if they have changed. An error is told once, and only if it stays.
-    pub(super) fn look(&mut self) -> Option<Result<Ends, String>> {
-        // First the states: what changes while it is read is read again.
-        let seen = self.states();
-        if seen == self.seen && self.failures == 0 {
+    /// Reloads the files if they have changed, or if the last reload failed.
+    ///
+    /// Returns `None` if there is nothing to report. An error is returned only once, and only if it persists.
+    pub(super) fn reload_if_changed(&mut self) -> Option<Result<Ends, TlsError>> {
+        // The metadata is read first, so a file that changes during the reload is read again next time.
+        let stamps = self.read_stamps();
+        if stamps == self.stamps && self.failures == 0 {
             return None;
         }
-        self.seen = seen;
+        self.stamps = stamps;
         match self.read() {
-            Ok(ends) => {
+            Ok(configs) => {
                 self.failures = 0;
-                Some(Ok(ends))
+                Some(Ok(configs))
             }
             Err(error) => {
                 self.failures = self.failures.saturating_add(1);
-                (self.failures == FAILURES_FORGIVEN).then_some(Err(error))
+                (self.failures == FAILURES_BEFORE_REPORT).then_some(Err(error))
             }
         }
     }
 
-    fn states(&self) -> Vec<State> {
+    fn read_stamps(&self) -> Vec<FileStamp> {
         let Security {
             cert_file,
             key_file,
@@ -102,56 +110,67 @@ impl Files {
             ..
         } = &self.security;
         let files = [cert_file, key_file, client_cert_file, client_key_file, trusted_ca_file, crl_file];
-        files.into_iter().map(|file| fs::metadata(file).ok().map(|metadata| state(&metadata))).collect()
+        files.into_iter().map(|file| fs::metadata(file).ok().map(|metadata| stamp(&metadata))).collect()
     }
 
-    fn read(&self) -> Result<Ends, String> {
+    fn read(&self) -> Result<Ends, TlsError> {
         let Security { cert_file, key_file, client_cert_file, client_key_file, allowed, .. } = &self.security;
-        let shown = self.identity(cert_file, key_file)?;
-        let dialling = match client_cert_file.as_str() {
-            "" => shown.clone(),
-            _ => self.identity(client_cert_file, client_key_file)?,
+        let server_cert = self.key_pair(cert_file, key_file)?;
+        let client_cert = match client_cert_file.as_str() {
+            "" => server_cert.clone(),
+            _ => self.key_pair(client_cert_file, client_key_file)?,
         };
-        let authorities = match self.security.trusted_ca_file.as_str() {
+        let cas = match self.security.trusted_ca_file.as_str() {
             "" => None,
-            file => Some(identity::authorities(&read(file)?).map_err(|error| format!("{file}: {error}"))?),
+            file => Some(identity::authorities(&read(file)?).map_err(invalid(file))?),
         };
-        let server = match shown {
-            Some(shown) => Some(Server::new(&self.protocol, shown, self.admission(authorities.clone())?)?),
+        let server = match server_cert {
+            Some(server_cert) => {
+                let verifier = self.client_verifier(cas.clone())?;
+                Some(
+                    Server::new(&self.protocol, server_cert, verifier)
+                        .map_err(|error| TlsError::Config(error.to_string()))?,
+                )
+            }
             None => None,
         };
-        let trust = match authorities {
+        let trust = match cas {
             _ if self.security.skip_server_verification => Trust::Anyone,
-            Some(authorities) => Trust::Authorities(authorities),
-            // Most who serve dial nobody, and images of containers often hold no authorities.
-            None => of_the_system().map_or(Trust::Nobody, Trust::Authorities),
+            Some(cas) => Trust::Authorities(cas),
+            // A missing system CA store is not an error here. Most configurations make no outgoing
+            // connections, and container images often have no CA certificates.
+            None => system_cas().map_or(Trust::Nobody, Trust::Authorities),
         };
-        Ok(Ends { server, client: Client::new(&self.protocol, dialling, trust, allowed.clone())? })
+        let client = Client::new(&self.protocol, client_cert, trust, allowed.clone())
+            .map_err(|error| TlsError::Config(error.to_string()))?;
+        Ok(Ends { server, client })
     }
 
-    fn identity(
+    fn key_pair(
         &self,
         certificate: &str,
         key: &str,
-    ) -> Result<Option<Arc<rustls::sign::CertifiedKey>>, String> {
+    ) -> Result<Option<Arc<rustls::sign::CertifiedKey>>, TlsError> {
         if certificate.is_empty() {
             return Ok(None);
         }
-        let read = identity::read(&read(certificate)?, &read(key)?, &self.protocol);
-        read.map(Some).map_err(|error| format!("{certificate}, {key}: {error}"))
+        let key_pair = identity::read(&read(certificate)?, &read(key)?, &self.protocol);
+        key_pair.map(Some).map_err(invalid(&format!("{certificate}, {key}")))
     }
 
-    /// Who is let in, if that is asked.
-    fn admission(&self, authorities: Option<Arc<RootCertStore>>) -> Result<Option<Admission>, String> {
-        if !self.security.demands_certificate() {
+    /// Returns the verifier for client certificates, or `None` if listeners do not require one.
+    fn client_verifier(&self, cas: Option<Arc<RootCertStore>>) -> Result<Option<Admission>, TlsError> {
+        if !self.security.requires_client_cert() {
             return Ok(None);
         }
-        let authorities = authorities.map_or_else(of_the_system, Ok)?;
+        let cas = cas.map_or_else(system_cas, Ok)?;
         let revoked = match self.security.crl_file.as_str() {
             "" => Revoked::default(),
-            file => Revoked::read(&read(file)?).map_err(|error| format!("{file}: {error}"))?,
+            file => Revoked::read(&read(file)?).map_err(invalid(file))?,
         };
-        Admission::new(&self.protocol, authorities, self.security.allowed.clone(), revoked).map(Some)
+        Admission::new(&self.protocol, cas, self.security.allowed.clone(), revoked)
+            .map(Some)
+            .map_err(|error| TlsError::Config(error.to_string()))
     }
 }
 
@@ -161,22 +180,27 @@ impl fmt::Display for Files {
     }
 }
 
-fn state(file: &Metadata) -> (u64, u64, u64, (i64, i64), (i64, i64)) {
+fn stamp(file: &Metadata) -> (u64, u64, u64, (i64, i64), (i64, i64)) {
     let (changed, written) = ((file.ctime(), file.ctime_nsec()), (file.mtime(), file.mtime_nsec()));
     (file.dev(), file.ino(), file.size(), changed, written)
 }
 
-fn read(path: &str) -> Result<Vec<u8>, String> {
-    fs::read(path).map_err(|error| format!("open {path}: {}", reason(&error)))
+fn read(path: &str) -> Result<Vec<u8>, TlsError> {
+    fs::read(path).map_err(|error| TlsError::Open(path.into(), error))
 }
 
-/// Those whom this host trusts, as in Go where no file names any.
-fn of_the_system() -> Result<Arc<RootCertStore>, String> {
+/// Returns a function that attaches the names of `files` to a parse error.
+fn invalid<E: fmt::Display>(files: &str) -> impl FnOnce(E) -> TlsError {
+    move |error| TlsError::InvalidFile { files: files.to_owned(), reason: error.to_string() }
+}
+
+/// Loads the system's CA certificates, which Go also uses when no CA file is configured.
+fn system_cas() -> Result<Arc<RootCertStore>, TlsError> {
     let found = rustls_native_certs::load_native_certs();
-    let mut authorities = RootCertStore::empty();
-    authorities.add_parsable_certificates(found.certs);
-    match authorities.is_empty() {
-        true => Err("no file of trusted authorities is given, and this host has none".to_owned()),
-        false => Ok(Arc::new(authorities)),
+    let mut cas = RootCertStore::empty();
+    cas.add_parsable_certificates(found.certs);
+    match cas.is_empty() {
+        true => Err(TlsError::NoTrustedCa),
+        false => Ok(Arc::new(cas)),
     }
 }

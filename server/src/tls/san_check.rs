@@ -1,10 +1,13 @@
-//! Whether a member's address fits its certificate: etcd's `checkCertSAN` (`listener_tls.go`).
+//! Checks that a peer's IP address matches the subject alternative names (SANs) in its certificate. This
+//! corresponds to etcd's `checkCertSAN` (`listener_tls.go`).
 //!
-//! A certificate with addresses must name the caller's. One with DNS names must have one that leads to the caller's
-//! address, or that its address leads to; wildcards can only be matched that way.
+//! The address matches if the certificate lists it, if one of the certificate's DNS names resolves to it, or
+//! if a reverse lookup of the address returns one of those names. A wildcard name can match only through the
+//! reverse lookup. A certificate without any SANs matches every address.
 //!
-//! etcd asks first which names an address has. Here that comes last: many networks know none, and their name servers take
-//! long to say so. Who fits is remembered even if it has not waited for the answer, for it will call again.
+//! etcd does the reverse lookup first. Kontiki does it last, because many networks have no reverse records
+//! and their name servers are slow to say so. A match is cached even if the peer has given up waiting for the
+//! lookup, so that its next attempt succeeds.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,98 +19,105 @@ use domain::resolv::StubResolver;
 use domain::resolv::lookup::lookup_addr;
 use net::tls::names::Names;
 
-/// Afterwards name servers are asked again: a name may have moved to another address.
-const REMEMBERED_FOR: Duration = Duration::from_secs(3600);
+use super::error::SanError;
 
-/// More callers than there are members. Beyond, some are forgotten.
-const REMEMBERED_MAX: usize = 64;
+/// How long a match is cached. It must expire, because a name may move to another address.
+const CACHE_TTL: Duration = Duration::from_secs(3600);
 
-/// Looks up a name.
-type AddressesOf<'a> = &'a dyn Fn(&str) -> io::Result<Vec<IpAddr>>;
+/// The capacity of the cache, which is larger than any cluster. When it is full, an entry is evicted.
+const CACHE_ENTRIES_MAX: usize = 64;
 
-/// Looks up an address.
-type NamesOf<'a> = &'a dyn Fn(IpAddr) -> io::Result<Vec<String>>;
+/// A forward DNS lookup, from a name to its addresses.
+type ForwardLookup<'a> = &'a dyn Fn(&str) -> io::Result<Vec<IpAddr>>;
 
-/// What can be said of a caller without name servers: that its address fits its certificate, or does not.
-pub(super) fn judge(names: &Names, caller: IpAddr) -> Option<Result<(), String>> {
-    let (caller, Names { dns, addresses, .. }) = (caller.to_canonical(), names);
-    if addresses.contains(&caller) || addresses.is_empty() && dns.is_empty() {
+/// A reverse DNS lookup, from an address to its names.
+type ReverseLookup<'a> = &'a dyn Fn(IpAddr) -> io::Result<Vec<String>>;
+
+/// Checks `peer` against the certificate without using DNS. Returns `None` if the result depends on DNS
+/// lookups.
+pub(super) fn check_without_dns(names: &Names, peer: IpAddr) -> Option<Result<(), SanError>> {
+    let (peer, Names { dns, addresses, .. }) = (peer.to_canonical(), names);
+    if addresses.contains(&peer) || addresses.is_empty() && dns.is_empty() {
         return Some(Ok(()));
     }
     dns.is_empty().then(|| {
         let addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-        Err(format!("x509: certificate is valid for {}, not {caller}", addresses.join(", ")))
+        Err(SanError::AddressMismatch { valid_for: addresses.join(", "), peer })
     })
 }
 
-/// Callers with the DNS names of their certificates, that fitted when they were last looked up.
+/// A cache of successful DNS checks. It maps a peer's address and the DNS names in its certificate to the
+/// time of the check.
 #[derive(Default)]
-pub(super) struct Fitting(Mutex<BTreeMap<(IpAddr, Vec<String>), Instant>>);
+pub(super) struct SanCache(Mutex<BTreeMap<(IpAddr, Vec<String>), Instant>>);
 
-impl Fitting {
-    /// Whether a caller is known to fit `dns`.
-    pub fn has(&self, dns: &[String], caller: IpAddr) -> bool {
+impl SanCache {
+    /// Returns true if `peer` was recently found to match one of the names in `dns`.
+    pub fn contains(&self, dns: &[String], peer: IpAddr) -> bool {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = known.get(&(caller.to_canonical(), dns.to_vec()));
-        found.is_some_and(|since| since.elapsed() < REMEMBERED_FOR)
+        let found = known.get(&(peer.to_canonical(), dns.to_vec()));
+        found.is_some_and(|since| since.elapsed() < CACHE_TTL)
     }
 
-    /// Asks name servers about a caller that is not known, and blocks for as long as they take.
-    pub fn look_up(&self, dns: &[String], caller: IpAddr) -> Result<(), String> {
-        // The same caller may have been before it in the queue.
-        if self.has(dns, caller) {
+    /// Checks `peer` against the names in `dns`, and caches a match. Blocks for as long as the DNS lookups
+    /// take.
+    pub fn look_up(&self, dns: &[String], peer: IpAddr) -> Result<(), SanError> {
+        // An earlier job in the queue may have checked the same peer.
+        if self.contains(dns, peer) {
             return Ok(());
         }
-        // The system tells one name, perhaps of its file of hosts; name servers tell all of theirs.
-        let one = |caller| Ok(vec![dns_lookup::lookup_addr(&caller)?]);
+        // The system resolver returns only one name, possibly from `/etc/hosts`. A direct PTR query returns
+        // all the names that the name servers know.
+        let system_lookup = |peer| Ok(vec![dns_lookup::lookup_addr(&peer)?]);
         let addresses_of = |name: &str| Ok((name, 0).to_socket_addrs()?.map(|found| found.ip()).collect());
-        self.look_up_by(dns, caller.to_canonical(), &addresses_of, &[&one, &pointers])
+        self.look_up_with(dns, peer.to_canonical(), &addresses_of, &[&system_lookup, &ptr_lookup])
     }
 
-    fn look_up_by(
+    fn look_up_with(
         &self,
         dns: &[String],
-        caller: IpAddr,
-        addresses_of: AddressesOf<'_>,
-        names_of: &[NamesOf<'_>],
-    ) -> Result<(), String> {
-        fits(dns, caller, addresses_of, names_of)?;
+        peer: IpAddr,
+        addresses_of: ForwardLookup<'_>,
+        names_of: &[ReverseLookup<'_>],
+    ) -> Result<(), SanError> {
+        match_by_dns(dns, peer, addresses_of, names_of)?;
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= REMEMBERED_MAX {
+        if known.len() >= CACHE_ENTRIES_MAX {
             known.pop_first();
         }
-        known.insert((caller, dns.to_vec()), Instant::now());
+        known.insert((peer, dns.to_vec()), Instant::now());
         Ok(())
     }
 }
 
-fn fits(
+/// Matches `peer` to a name in `dns` by forward lookups, and then by each reverse lookup in turn.
+fn match_by_dns(
     dns: &[String],
-    caller: IpAddr,
-    addresses_of: AddressesOf<'_>,
-    names_of: &[NamesOf<'_>],
-) -> Result<(), String> {
-    let mut why = None;
+    peer: IpAddr,
+    addresses_of: ForwardLookup<'_>,
+    names_of: &[ReverseLookup<'_>],
+) -> Result<(), SanError> {
+    let mut lookup_error = None;
     for name in dns.iter().filter(|name| !name.starts_with("*.")) {
         match addresses_of(name) {
-            Ok(found) if found.iter().any(|found| found.to_canonical() == caller) => return Ok(()),
+            Ok(found) if found.iter().any(|found| found.to_canonical() == peer) => return Ok(()),
             Ok(_) => {}
-            Err(error) => why = Some(format!("lookup {name}: {error}")),
+            Err(error) => lookup_error = Some(format!("lookup {name}: {error}")),
         }
     }
     for names_of in names_of {
-        match names_of(caller) {
-            Ok(names) if names.iter().any(|name| is_among(dns, name)) => return Ok(()),
+        match names_of(peer) {
+            Ok(names) if names.iter().any(|name| matches_any(dns, name)) => return Ok(()),
             Ok(_) => {}
-            Err(error) => why = why.or_else(|| Some(error.to_string())),
+            Err(error) => lookup_error = lookup_error.or_else(|| Some(error.to_string())),
         }
     }
-    let why = why.map_or_else(String::new, |why| format!(" ({why})"));
+    let detail = lookup_error.map_or_else(String::new, |lookup_error| format!(" ({lookup_error})"));
     let dns: Vec<String> = dns.iter().map(|name| format!("{name:?}")).collect();
-    Err(format!("tls: \"{caller}\" does not match any of DNSNames [{}]{why}", dns.join(" ")))
+    Err(SanError::NameMismatch { peer, names: dns.join(" "), detail })
 }
 
-fn is_among(dns: &[String], name: &str) -> bool {
+fn matches_any(dns: &[String], name: &str) -> bool {
     let name = name.trim_end_matches('.');
     dns.iter().any(|known| match known.strip_prefix('*') {
         Some(domain) if domain.starts_with('.') => name.ends_with(domain),
@@ -115,9 +125,9 @@ fn is_among(dns: &[String], name: &str) -> bool {
     })
 }
 
-/// All names that name servers have for an address.
-fn pointers(caller: IpAddr) -> io::Result<Vec<String>> {
-    let found = StubResolver::run(move |resolver| async move { lookup_addr(&resolver, caller).await })?;
+/// Returns the names in all PTR records of `peer`.
+fn ptr_lookup(peer: IpAddr) -> io::Result<Vec<String>> {
+    let found = StubResolver::run(move |resolver| async move { lookup_addr(&resolver, peer).await })?;
     Ok(found.iter().map(|name| name.to_string()).collect())
 }
 
@@ -125,7 +135,7 @@ fn pointers(caller: IpAddr) -> io::Result<Vec<String>> {
 mod tests {
     use super::*;
 
-    const CALLER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
+    const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
 
     fn texts(texts: &[&str]) -> Vec<String> {
         texts.iter().map(|text| text.to_string()).collect()
@@ -133,21 +143,26 @@ mod tests {
 
     fn addresses_of(name: &str) -> io::Result<Vec<IpAddr>> {
         match name {
-            "a" => Ok(vec![CALLER]),
+            "a" => Ok(vec![PEER]),
             "c" => Ok(vec!["10.0.0.2".parse().unwrap()]),
             _ => Err(io::Error::other("no such host")),
         }
     }
 
     #[test]
-    fn a_callers_address_is_among_its_names() {
+    fn peer_address_must_match_a_subject_alternative_name() {
         let check = |dns: &[&str], addresses: &[&str], expected: Result<(), &str>| {
             let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
             let names = Names { common: String::new(), dns: texts(dns), addresses };
             let names_of = |_| Ok(texts(&["x.other.", "b.cluster."]));
-            let checked = judge(&names, CALLER)
-                .unwrap_or_else(|| fits(&names.dns, CALLER, &addresses_of, &[&|_| Ok(vec![]), &names_of]));
-            assert_eq!(checked, expected.map_err(str::to_owned), "{names:?}");
+            let checked = check_without_dns(&names, PEER).unwrap_or_else(|| {
+                match_by_dns(&names.dns, PEER, &addresses_of, &[&|_| Ok(vec![]), &names_of])
+            });
+            assert_eq!(
+                checked.map_err(|error| error.to_string()),
+                expected.map_err(str::to_owned),
+                "{names:?}"
+            );
         };
         check(&[], &[], Ok(()));
         check(&[], &["10.0.0.9", "10.0.0.1"], Ok(()));
@@ -157,18 +172,20 @@ mod tests {
         check(&["b.cluster"], &[], Ok(()));
         check(&["c"], &[], Err("tls: \"10.0.0.1\" does not match any of DNSNames [\"c\"]"));
         let error =
-            "tls: \"10.0.0.1\" does not match any of DNSNames [\"*.nobody\" \"d\"] (lookup d: no such host)";
-        check(&["*.nobody", "d"], &[], Err(error));
+            "tls: \"10.0.0.1\" does not match any of DNSNames [\"*.unknown\" \"d\"] (lookup d: no such host)";
+        check(&["*.unknown", "d"], &[], Err(error));
     }
 
-    /// Members did not wait for name servers that take seconds to say that an address has no name.
+    /// This is a regression test. Peers used to time out while name servers took seconds to report that an
+    /// address has no name.
     #[test]
-    fn the_names_of_an_address_are_asked_for_last_and_who_fits_is_remembered() {
-        let (fitting, dns) = (Fitting::default(), texts(&["d", "a"]));
-        let never: NamesOf<'_> = &|_| panic!("a name of the certificate has led there");
-        fitting.look_up_by(&dns, CALLER, &addresses_of, &[never]).unwrap();
-        assert!(fitting.has(&dns, CALLER));
-        assert!(!fitting.has(&texts(&["a"]), CALLER));
-        assert!(!fitting.has(&dns, "10.0.0.2".parse().unwrap()));
+    fn forward_match_skips_the_reverse_lookup_and_is_cached() {
+        let (san_cache, dns) = (SanCache::default(), texts(&["d", "a"]));
+        let never: ReverseLookup<'_> =
+            &|_| panic!("the forward lookup matched, so no reverse lookup is needed");
+        san_cache.look_up_with(&dns, PEER, &addresses_of, &[never]).unwrap();
+        assert!(san_cache.contains(&dns, PEER));
+        assert!(!san_cache.contains(&texts(&["a"]), PEER));
+        assert!(!san_cache.contains(&dns, "10.0.0.2".parse().unwrap()));
     }
 }

@@ -1,7 +1,8 @@
-//! A certificate of our own making (`--auto-tls`, `--peer-auto-tls`): etcd's `SelfCert`.
+//! Generates a self-signed certificate for `--auto-tls` and `--peer-auto-tls`, like etcd's `SelfCert`.
 //!
-//! It hides what is said, and says nothing of who is there. Its place and names are etcd's; its key lies on the curve
-//! P-256 instead of P-521, which ring does not know. It is made once, and stays when it has expired, as in etcd.
+//! Such a certificate provides encryption but no authentication. The directory and file names are etcd's. The
+//! key uses the curve P-256 instead of P-521, which ring does not support. As in etcd, the certificate is
+//! generated once and is not renewed when it expires.
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Write};
@@ -14,49 +15,52 @@ use rcgen::{
     KeyUsagePurpose, date_time_ymd,
 };
 
-use crate::config::OwnCertificate;
-use crate::config::flags::reason;
+use super::error::TlsError;
+use crate::config::SelfSignedCert;
 use crate::telemetry::logging::Logger;
 
-/// Makes the certificate, unless it is there. Gives the paths of it and of its key.
-pub(super) fn make(own: &OwnCertificate, log: &Logger) -> Result<(String, String), String> {
-    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| own.dir.join(name));
+/// Generates the certificate and its key unless both files exist. Returns their paths, certificate first.
+pub(super) fn ensure_exists(settings: &SelfSignedCert, log: &Logger) -> Result<(String, String), TlsError> {
+    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| settings.dir.join(name));
     if !certificate.exists() || !key.exists() {
         let now = Timestamp::now().to_zoned(TimeZone::UTC);
-        let made = issue(own, &now).map_err(|error| format!("cannot make a certificate: {error}"))?;
-        let until = made.until.timestamp().to_string();
-        log.warn("automatically generate certificates", &[("certificate-validity-bound-not-after", &until)]);
+        let generated = issue(settings, &now)?;
+        let not_after = generated.not_after.timestamp().to_string();
+        log.warn(
+            "automatically generate certificates",
+            &[("certificate-validity-bound-not-after", &not_after)],
+        );
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&own.dir)
-            .map_err(|error| format!("mkdir {}: {}", own.dir.display(), reason(&error)))?;
-        write(&certificate, &made.certificate, 0o644)?;
+            .create(&settings.dir)
+            .map_err(|error| TlsError::CreateDir(settings.dir.clone(), error))?;
+        write(&certificate, &generated.certificate, 0o644)?;
         log.info("created cert file", &[("path", &certificate.display().to_string())]);
-        write(&key, &made.key, 0o600)?;
+        write(&key, &generated.key, 0o600)?;
         log.info("created key file", &[("path", &key.display().to_string())]);
     }
     Ok((certificate.display().to_string(), key.display().to_string()))
 }
 
-struct Made {
+struct Generated {
     certificate: String,
     key: String,
-    until: Zoned,
+    not_after: Zoned,
 }
 
-fn issue(own: &OwnCertificate, now: &Zoned) -> Result<Made, rcgen::Error> {
-    let days = i64::try_from(own.years.saturating_mul(365)).unwrap_or(i64::MAX).min(DAYS_MAX);
-    let until = now.saturating_add(Span::new().days(days));
-    // A name in the file system has no host.
-    let hosts: Vec<String> = own.hosts.iter().filter(|host| !host.is_empty()).cloned().collect();
+fn issue(settings: &SelfSignedCert, now: &Zoned) -> Result<Generated, rcgen::Error> {
+    let days = i64::try_from(settings.years.saturating_mul(365)).unwrap_or(i64::MAX).min(VALIDITY_DAYS_MAX);
+    let not_after = now.saturating_add(Span::new().days(days));
+    // The URL of a Unix socket has an empty host.
+    let hosts: Vec<String> = settings.hosts.iter().filter(|host| !host.is_empty()).cloned().collect();
     let mut params = CertificateParams::new(hosts)?;
     let midnight = |day: &Zoned| {
         date_time_ymd(i32::from(day.year()), day.month().unsigned_abs(), day.day().unsigned_abs())
     };
-    // A clock that is behind ours is no reason to refuse it.
+    // Backdate the certificate, so that a peer whose clock is behind accepts it.
     params.not_before = midnight(&now.saturating_sub(Span::new().days(1)));
-    params.not_after = midnight(&until);
+    params.not_after = midnight(&not_after);
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -65,14 +69,14 @@ fn issue(own: &OwnCertificate, now: &Zoned) -> Result<Made, rcgen::Error> {
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let key = KeyPair::generate()?;
     let certificate = params.self_signed(&key)?.pem();
-    Ok(Made { certificate, key: key.serialize_pem(), until })
+    Ok(Generated { certificate, key: key.serialize_pem(), not_after })
 }
 
-/// Dates in certificates end with the year 9999.
-const DAYS_MAX: i64 = 7000 * 365;
+/// The upper limit of the validity period, because dates in certificates end with the year 9999.
+const VALIDITY_DAYS_MAX: i64 = 7000 * 365;
 
-/// A file that is there under its name is whole.
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), String> {
+/// Writes a file atomically, so that a crash never leaves a partial file under the final name.
+fn write(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
     let new = path.with_extension("new");
     let write = || -> io::Result<()> {
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&new)?;
@@ -80,5 +84,5 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), String> {
         file.sync_all()?;
         std::fs::rename(&new, path)
     };
-    write().map_err(|error| format!("open {}: {}", path.display(), reason(&error)))
+    write().map_err(|error| TlsError::Open(path.to_owned(), error))
 }

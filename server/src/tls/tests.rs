@@ -1,4 +1,4 @@
-//! Both ends of a connection on one executor.
+//! Tests that run both ends of a TLS connection on one executor.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use net::tls::protocol::{Protocol, Wishes};
 use tuning::profile::{self, Driver};
 
 use super::*;
-use crate::config::{OwnCertificate, Security};
+use crate::config::{Security, SelfSignedCert};
 use crate::runtime::Stream;
 use crate::telemetry::logging::Options;
 
@@ -33,7 +33,7 @@ async fn connect(runtime: Runtime, server: SocketAddr) -> Stream {
     }
 }
 
-/// Sends back what comes, until nothing does.
+/// Echoes all received bytes until the other side closes the connection.
 async fn echo(mut stream: Stream) {
     let mut buffer = vec![0; 256 << 10];
     loop {
@@ -45,44 +45,46 @@ async fn echo(mut stream: Stream) {
     }
 }
 
-async fn talk(runtime: Runtime, files: (Files, Ends), log: &Logger) {
+async fn echo_over_tls(runtime: Runtime, files: (Files, Ends), log: &Logger) {
     let listener = listen::Listener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
     let server = listener.local_address().unwrap();
     let listener = runtime.listen(listener).unwrap();
-    let (door, dialer) = open(runtime, log, Kind::Peer, Some(files));
+    let (acceptor, connector) = open(runtime, log, Kind::Peer, Some(files));
     runtime.spawn_local(async move {
-        let stream = door.accept(listener.accept().await.unwrap()).await.unwrap();
+        let stream = acceptor.accept(listener.accept().await.unwrap()).await.unwrap();
         assert_eq!(stream.peer_certificate(), None);
         echo(stream).await;
     });
-    let mut stream = dialer.secure(connect(runtime, server).await, "localhost").await.unwrap();
+    let mut stream = connector.secure(connect(runtime, server).await, "localhost").await.unwrap();
     assert!(stream.peer_certificate().is_some());
-    // Less than a record, a few of them, more than waits at once; into buffers of every kind.
-    for (len, room) in [(1, 10), (1000, 1 << 20), (50_000, 999), (100_000, 4096), (300_000, 100_000)] {
+    // The messages range from less than one TLS record to more than is buffered at once. They are read into
+    // buffers of various sizes.
+    for (len, buffer_len) in [(1, 10), (1000, 1 << 20), (50_000, 999), (100_000, 4096), (300_000, 100_000)] {
         let bytes: Vec<u8> = (0..len).map(|n: u32| (n * 7) as u8).collect();
         write(&mut stream, &bytes).await;
-        let (mut buffer, mut got) = (vec![0; room], Vec::new());
-        while got.len() < bytes.len() {
+        let (mut buffer, mut received) = (vec![0; buffer_len], Vec::new());
+        while received.len() < bytes.len() {
             let len = read(&mut stream, &mut buffer).await;
-            assert_ne!(len, 0, "it ended after {} of {} bytes", got.len(), bytes.len());
-            got.extend_from_slice(&buffer[..len]);
+            assert_ne!(len, 0, "the connection closed after {} of {} bytes", received.len(), bytes.len());
+            received.extend_from_slice(&buffer[..len]);
         }
-        assert!(got == bytes, "{len} bytes changed on their way");
+        assert!(received == bytes, "a message of {len} bytes was corrupted in transit");
     }
 }
 
 #[test]
-fn bytes_pass_both_ways_on_either_driver() {
+fn data_is_echoed_over_tls_on_both_io_backends() {
     let dir = tempfile::tempdir().unwrap();
     let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
-    let own = OwnCertificate { dir: dir.path().join("own"), hosts: vec!["localhost".to_owned()], years: 1 };
-    let security = Security { own: Some(own), ..Security::default() };
+    let self_signed =
+        SelfSignedCert { dir: dir.path().join("own"), hosts: vec!["localhost".to_owned()], years: 1 };
+    let security = Security { self_signed: Some(self_signed), ..Security::default() };
     let (protocol, _) = Protocol::new(&Wishes::default()).unwrap();
     for driver in [Driver::Portable, Driver::Ring] {
-        // Some hosts refuse io_uring.
+        // Some hosts do not allow io_uring.
         let Ok(profile) = profile::decide(&profile::Host::probe(dir.path()), Some(driver)) else { continue };
         let runtime = if driver == Driver::Ring { Runtime::Ring } else { Runtime::Portable };
         let files = Files::open(&security, &protocol, &log).unwrap();
-        runtime.run(&profile, talk(runtime, files, &log)).unwrap();
+        runtime.run(&profile, echo_over_tls(runtime, files, &log)).unwrap();
     }
 }

@@ -35,7 +35,6 @@ const REFUSALS: &[Refusal] = &[
     refusal(&["--initial-cluster-state=foo"], 2, "invalid value \"foo\" for flag -initial-cluster-state"),
     refusal(&["--election-timeout=x"], 2, "invalid value \"x\" for flag -election-timeout"),
     refusal(&["--pre-vote=maybe"], 2, "invalid boolean value \"maybe\" for -pre-vote"),
-    refusal(&["--log-level=nope"], 2, "unrecognized level"),
     refusal(&["stray"], 1, "\\\"stray\\\" is not a valid flag"),
     refusal(
         &["--listen-client-urls=http://127.0.0.1:1"],
@@ -78,6 +77,9 @@ pub fn run(binary: &Binary, etcd: bool) -> Verdict {
     note("second server on the same port", same_port(binary));
     note("environment", environment(binary));
     if !etcd {
+        note("unknown log level", refuse(binary, &refusal(&["--log-level=nope"], 2, "unrecognized level")));
+        note("help command", refuse(binary, &refusal(&["help"], 0, "--unsafe-no-fsync")));
+        note("unknown command", refuse(binary, &refusal(&["nope"], 2, "unrecognized subcommand")));
         note("second server on the same data", same_data(binary));
         note("etcd's data directory", foreign(binary, "member/snap/db"));
         note("a directory of unknown files", foreign(binary, "precious.txt"));

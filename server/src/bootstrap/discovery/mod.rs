@@ -1,7 +1,7 @@
-//! REWRITE: describe this module.
+//! The two ways in which the members of a new cluster find each other without `--initial-cluster`.
+//!
+//! [`srv`] reads them from DNS SRV records, and [`v3`] has them register with an existing etcd cluster. Both
+//! return the members in the syntax of `--initial-cluster`.
 
-// Members named by the DNS.
-pub mod srv;
-
-// Members that meet at an etcd,
-pub(crate) mod v3;
+pub(super) mod srv;
+pub(super) mod v3;

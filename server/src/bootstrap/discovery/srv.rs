@@ -1,7 +1,9 @@
-//! `--discovery-srv`: the members of a new cluster, as DNS SRV records name them (etcd's `client/pkg/srv`).
+//! DNS discovery (`--discovery-srv`): finds the members of a new cluster in SRV records, like etcd's
+//! `client/pkg/srv`.
 //!
-//! Members behind TLS are those of `_etcd-server-ssl._tcp.DOMAIN`, the others those of `_etcd-server._tcp.DOMAIN`; both
-//! may be there. The records have no names: this member knows itself by its address, the others are numbered.
+//! Members with peer TLS are listed under `_etcd-server-ssl._tcp.DOMAIN` and the others under
+//! `_etcd-server._tcp.DOMAIN`; both sets may exist. SRV records carry no member names. The local member
+//! recognizes its own record by address, and gives the other members numbers as placeholder names.
 
 use std::net::SocketAddr;
 
@@ -9,49 +11,51 @@ use domain::base::iana::Rtype;
 use domain::base::name::{Name, ParsedName};
 use domain::rdata::Srv;
 use domain::resolv::StubResolver;
-
-use crate::bootstrap::addresses::{Resolve, address_of};
-use crate::config::SrvDiscovery;
-use crate::telemetry::logging::Logger;
 use net::gocompat::url::Url;
 
-/// Host and port of a record.
+use crate::bootstrap::addresses::{Resolve, address_of};
+use crate::bootstrap::error::{LookupError, SrvError};
+use crate::config::SrvDiscovery;
+use crate::telemetry::logging::Logger;
+
+/// The host and port of an SRV record.
 pub type Target = (String, u16);
 
-/// Looks SRV records up: `_etcd-server._tcp.example.com` to its targets, or why there are none.
-pub type LookUp<'a> = &'a dyn Fn(&str) -> Result<Vec<Target>, String>;
+/// A function that returns the targets of the SRV records for a name such as `_etcd-server._tcp.example.com`.
+pub type SrvLookup<'a> = &'a dyn Fn(&str) -> Result<Vec<Target>, LookupError>;
 
-/// What there is of a service, and how its members are reached.
+/// The URL scheme and the SRV service name, with and without TLS.
 const SERVICES: [(&str, &str); 2] = [("https", "etcd-server-ssl"), ("http", "etcd-server")];
 
-/// Where this member is, and whom it asks.
-pub struct Search<'a> {
-    /// Its name.
+/// The inputs of a DNS discovery.
+pub struct SrvSearch<'a> {
+    /// The name of the local member.
     pub name: &'a str,
-    /// Its peer URLs.
+    /// The advertised peer URLs of the local member.
     pub advertised: &'a [Url],
-    /// Looks records up.
-    pub look_up: LookUp<'a>,
-    /// Looks their hosts up.
+    /// The function that looks up SRV records.
+    pub look_up: SrvLookup<'a>,
+    /// The function that resolves the host names in the records.
     pub resolve: Resolve<'a>,
-    /// Hears what was found.
+    /// The logger for the result of each query.
     pub log: &'a Logger,
 }
 
-impl Search<'_> {
-    /// The cluster in the form of `--initial-cluster`.
-    pub fn run(&self, discovery: &SrvDiscovery) -> Result<String, String> {
-        let mut own = Vec::new();
+impl SrvSearch<'_> {
+    /// Returns the discovered members in the syntax of `--initial-cluster`. Fails if none was found.
+    pub fn run(&self, discovery: &SrvDiscovery) -> Result<String, SrvError> {
+        let mut local = Vec::new();
         for url in self.advertised {
-            own.push((address_of(url.host(), url.port(), self.resolve)?, url));
+            local.push((address_of(url.host(), url.port(), self.resolve)?, url));
         }
         let (mut pairs, mut errors) = (Vec::new(), Vec::new());
         for (scheme, service) in SERVICES {
             let suffix = discovery.service.as_ref().map_or(String::new(), |suffix| format!("-{suffix}"));
             let service = format!("{service}{suffix}");
             let found = pairs.len();
-            let error = self.add(&mut pairs, scheme, &format!("_{service}._tcp.{}", discovery.domain), &own);
-            let error = error.filter(|_| pairs.len() == found);
+            let error =
+                self.add(&mut pairs, scheme, &format!("_{service}._tcp.{}", discovery.domain), &local);
+            let error = error.filter(|_| pairs.len() == found).map(|error| error.to_string());
             self.log.info(
                 &format!("get cluster for {service} SRV"),
                 &[
@@ -60,55 +64,61 @@ impl Search<'_> {
                     ("error", &error.clone().unwrap_or_default()),
                 ],
             );
-            errors.extend(error.map(|why| format!("error querying DNS SRV records for _{service} {why}")));
+            errors.extend(
+                error.map(|reason| format!("error querying DNS SRV records for _{service} {reason}")),
+            );
         }
-        if pairs.is_empty() { Err(errors.join("\n")) } else { Ok(pairs.join(",")) }
+        if pairs.is_empty() { Err(SrvError::NoRecords(errors)) } else { Ok(pairs.join(",")) }
     }
 
-    /// Adds the members of one name; says what went wrong last.
+    /// Appends a `name=url` pair to `pairs` for each usable SRV record of the name `records`. Unusable
+    /// records are skipped, and the last error is returned.
     fn add(
         &self,
         pairs: &mut Vec<String>,
         scheme: &str,
         records: &str,
-        own: &[(SocketAddr, &Url)],
-    ) -> Option<String> {
+        local: &[(SocketAddr, &Url)],
+    ) -> Option<SrvError> {
         let targets = match (self.look_up)(records) {
             Ok(targets) => targets,
-            Err(error) => return Some(error),
+            Err(error) => return Some(error.into()),
         };
-        let mut last = None;
+        let mut last_error = None;
         for (host, port) in targets {
             let host = host.trim_end_matches('.');
             let address = match address_of(host, &port.to_string(), self.resolve) {
                 Ok(address) => address,
                 Err(error) => {
-                    last = Some(error);
+                    last_error = Some(error.into());
                     continue;
                 }
             };
             let url = format!("{scheme}://{host}:{port}");
-            match own.iter().find(|(own, _)| *own == address) {
-                Some((_, own)) if !own.as_str().starts_with(&format!("{scheme}:")) => {
-                    last = Some(format!(
-                        "bootstrap at {url} from DNS for {records} has scheme mismatch with expected peer {own}"
-                    ));
+            match local.iter().find(|(local, _)| *local == address) {
+                Some((_, local)) if !local.as_str().starts_with(&format!("{scheme}:")) => {
+                    last_error = Some(SrvError::SchemeMismatch {
+                        url,
+                        records: records.to_owned(),
+                        expected: local.to_string(),
+                    });
                 }
                 Some(_) => pairs.push(format!("{}={url}", self.name)),
                 None => pairs.push(format!("{}={url}", pairs.len())),
             }
         }
-        last
+        last_error
     }
 }
 
-/// A [`LookUp`] that asks the name servers of the system. Blocks for as long as they take.
-pub fn look_up_by_system(records: &str) -> Result<Vec<Target>, String> {
-    let told = |error: &dyn std::fmt::Display| format!("lookup {records}: {error}");
-    let name: Name<Vec<u8>> = records.parse().map_err(|error| told(&error))?;
-    let answer = StubResolver::run(|resolver| async move { resolver.query((name, Rtype::SRV)).await });
-    let answer = answer.map_err(|error| told(&error))?;
-    let found = answer.answer().map_err(|error| told(&error))?;
+/// Looks up SRV records at the system's name servers, and returns the targets in order of priority. Blocks
+/// until the query completes.
+pub fn look_up_with_system(records: &str) -> Result<Vec<Target>, LookupError> {
+    let lookup_error = |error: &dyn std::fmt::Display| LookupError::new(records, error);
+    let name: Name<Vec<u8>> = records.parse().map_err(|error| lookup_error(&error))?;
+    let response = StubResolver::run(|resolver| async move { resolver.query((name, Rtype::SRV)).await });
+    let response = response.map_err(|error| lookup_error(&error))?;
+    let found = response.answer().map_err(|error| lookup_error(&error))?;
     let mut targets: Vec<(u16, Target)> = found
         .limit_to::<Srv<ParsedName<_>>>()
         .filter_map(Result::ok)
@@ -116,7 +126,7 @@ pub fn look_up_by_system(records: &str) -> Result<Vec<Target>, String> {
         .collect();
     targets.sort();
     match targets.is_empty() {
-        true => Err(told(&"no such host")),
+        true => Err(lookup_error(&"no such host")),
         false => Ok(targets.into_iter().map(|(_, target)| target).collect()),
     }
 }
@@ -136,22 +146,24 @@ mod tests {
                 ("gone.".into(), 1),
             ]),
             "_etcd-server-ssl-eu._tcp.example.com" => Ok(vec![("b.example.com.".into(), 2380)]),
-            _ => Err(format!("lookup {records}: no such host")),
+            _ => Err(LookupError::new(records, "no such host")),
         };
         let resolve = |host: &str| match host {
             "a.example.com" => Ok(vec![IpAddr::from([10, 0, 0, 1])]),
             "b.example.com" => Ok(vec![IpAddr::from([10, 0, 0, 2])]),
-            _ => Err(format!("lookup {host}: no such host")),
+            _ => Err(LookupError::new(host, "no such host")),
         };
         let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
         let advertised = [Url::parse(advertised).unwrap()];
         let search =
-            Search { name: "b", advertised: &advertised, look_up: &look_up, resolve: &resolve, log: &log };
-        search.run(&SrvDiscovery { domain: "example.com".into(), service: service.map(str::to_owned) })
+            SrvSearch { name: "b", advertised: &advertised, look_up: &look_up, resolve: &resolve, log: &log };
+        search
+            .run(&SrvDiscovery { domain: "example.com".into(), service: service.map(str::to_owned) })
+            .map_err(|error| error.to_string())
     }
 
     #[test]
-    fn records_are_members_and_one_is_this() {
+    fn srv_records_become_members_and_the_local_member_gets_its_name() {
         let found = "0=http://a.example.com:2380,b=http://b.example.com:2380";
         assert_eq!(search("http://10.0.0.2:2380", None), Ok(found.into()));
         assert_eq!(
@@ -161,6 +173,8 @@ mod tests {
         let error = search("http://10.0.0.2:2380", Some("eu")).unwrap_err();
         assert!(error.contains("has scheme mismatch with expected peer http://10.0.0.2:2380"), "{error}");
         let error = search("http://10.0.0.2:2380", Some("us")).unwrap_err();
-        assert!(error.starts_with("error querying DNS SRV records for _etcd-server-ssl-us lookup _etcd-server-ssl-us._tcp.example.com: no such host\n"), "{error}");
+        let expected = "error querying DNS SRV records for _etcd-server-ssl-us \
+                        lookup _etcd-server-ssl-us._tcp.example.com: no such host\n";
+        assert!(error.starts_with(expected), "{error}");
     }
 }

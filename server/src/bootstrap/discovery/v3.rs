@@ -1,115 +1,135 @@
-//! `--discovery-token` and `--discovery-endpoints`: the members of a new cluster meet at an etcd that runs already (etcd's
-//! `etcdserver/api/v3discovery`).
+//! v3 discovery (`--discovery-token` and `--discovery-endpoints`): the members of a new cluster find each
+//! other through an existing etcd cluster, like etcd's `etcdserver/api/v3discovery`.
 //!
-//! Somebody wrote how many they will be. Each member writes its name and URLs down, and waits for the others; whoever comes
-//! too late is told that the cluster is full.
+//! The operator first stores the size of the new cluster. Each member then registers its name and peer URLs,
+//! and waits until that many members have registered. A member that registers too late fails with
+//! `cluster is full`.
 //!
 //! ```text
 //! /_etcd/registry/TOKEN/_config/size          3
 //! /_etcd/registry/TOKEN/members/MEMBER-ID     name=url,name=url
 //! ```
-//! etcd watches for the others, and this asks again and again, which is less to go wrong.
+//! etcd waits for the other members with a watch. Kontiki polls, which has fewer failure modes.
 
 use std::time::Duration;
 
+use client::{Client, block_on};
 use net::pb::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use net::tls::protocol::{Protocol, Wishes};
 
+use crate::bootstrap::error::DiscoveryError;
 use crate::bootstrap::initial::InitialCluster;
-use crate::bootstrap::kv::Kv;
-use crate::config::Registry;
+use crate::config::V3Discovery;
 use crate::telemetry::logging::Logger;
-use crate::tls::Files;
+use crate::tls::{Files, TlsError};
 
-/// Between two looks at who is there.
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
+/// The interval between two reads of the member list.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After failures the pauses are 2, 4, ... seconds, with so many doublings at most, as in etcd.
-const DOUBLINGS_MAX: u32 = 8;
+/// The delay after a failed request is 2, 4, 8, ... seconds, up to 2 to the power of this value, as in etcd.
+const BACKOFF_EXPONENT_MAX: u32 = 8;
 
-/// Whoever registered: its key, and `name=url,name=url`. The first come are the members.
-type Registered = (String, String);
+/// A registration: its key, and a value of the form `name=url,name=url`.
+type Registration = (String, String);
 
-/// Registers member `id`, whose URLs are `own`, and waits until all are there. Gives them in the form of
-/// `--initial-cluster`.
+/// Registers the member `id` with the name and URLs in `local`, and blocks until the cluster is complete.
+/// Returns the members in the syntax of `--initial-cluster`.
 ///
-/// Blocks for as long as the others take. Errors are etcd's sentences.
-pub fn join(registry: &Registry, id: u64, own: &InitialCluster, log: &Logger) -> Result<String, String> {
-    // Versions and suites that flags name are about this member's own ports.
-    let (protocol, _) = Protocol::new(&Wishes::default())?;
-    let (_, ends) = Files::open(&registry.security, &protocol, log)?;
-    let kv = Kv { registry, tls: ends.client };
-    let key = format!("{}/{id:x}", members_key(registry));
-    look(&kv, &key, log)?;
+/// Failed requests are retried indefinitely. An error is returned if the TLS files are unusable, the size key
+/// is missing or invalid, the cluster is full, or a registered URL is invalid.
+pub fn join(
+    discovery: &V3Discovery,
+    id: u64,
+    local: &InitialCluster,
+    log: &Logger,
+) -> Result<String, DiscoveryError> {
+    // The flags for TLS versions and cipher suites apply only to this member's own ports.
+    let (protocol, _) =
+        Protocol::new(&Wishes::default()).map_err(|error| TlsError::Config(error.to_string()))?;
+    let (_, tls_configs) = Files::open(&discovery.security, &protocol, log)?;
+    let client = Client {
+        tls: Some(tls_configs.client),
+        credentials: discovery.credentials.clone(),
+        request_timeout: discovery.timeout,
+        ..Client::new(discovery.endpoints.clone())
+    };
+    let key = format!("{}/{id:x}", members_key(discovery));
+    read_status(&client, discovery, &key, log)?;
     let request =
-        PutRequest { key: key.clone().into(), value: own.to_string().into(), ..PutRequest::default() };
-    patiently("register member itself", log, || kv.put(&request));
+        PutRequest { key: key.clone().into(), value: local.to_string().into(), ..PutRequest::default() };
+    retry("register member itself", log, || block_on(client.put(&request)));
     loop {
-        let (size, found) = look(&kv, &key, log)?;
-        if found.len() >= size {
-            let members: Vec<String> = found.into_iter().take(size).map(|(_, urls)| urls).collect();
+        let (size, registered) = read_status(&client, discovery, &key, log)?;
+        if registered.len() >= size {
+            let members: Vec<String> = registered.into_iter().take(size).map(|(_, urls)| urls).collect();
             let cluster = members.join(",");
             let parsed = InitialCluster::parse(&cluster);
-            return parsed.map(|_| cluster).map_err(|_| "discovery: invalid peer URL".to_owned());
+            return parsed.map(|_| cluster).map_err(|_| DiscoveryError::InvalidPeerUrl);
         }
         log.info(
             "waiting for peers from discovery service",
-            &[("clusterSize", &size), ("found-peers", &found.len())],
+            &[("clusterSize", &size), ("found-peers", &registered.len())],
         );
-        std::thread::sleep(LOOK_PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn members_key(registry: &Registry) -> String {
-    format!("/_etcd/registry/{}/members", registry.token)
+fn members_key(discovery: &V3Discovery) -> String {
+    format!("/_etcd/registry/{}/members", discovery.token)
 }
 
-/// How many there shall be, and who is there. Fails if there is no room for the member of `key`.
-fn look(kv: &Kv<'_>, key: &str, log: &Logger) -> Result<(usize, Vec<Registered>), String> {
+/// Returns the expected cluster size and the registrations. Fails if the cluster is complete without the
+/// member whose key is `key`.
+fn read_status(
+    client: &Client,
+    discovery: &V3Discovery,
+    key: &str,
+    log: &Logger,
+) -> Result<(usize, Vec<Registration>), DiscoveryError> {
     const STEP: &str = "cluster status check";
-    let size_key = format!("/_etcd/registry/{}/_config/size", kv.registry.token);
+    let size_key = format!("/_etcd/registry/{}/_config/size", discovery.token);
     let size = RangeRequest { key: size_key.into(), ..RangeRequest::default() };
-    let size = size_of(&patiently(STEP, log, || kv.range(&size)))?;
-    let prefix = members_key(kv.registry);
-    // Behind all keys that begin so.
+    let size = parse_size(&retry(STEP, log, || block_on(client.range(&size))))?;
+    let prefix = members_key(discovery);
+    // The prefix ends in `s`, so replacing that with `t` gives the end of its key range.
     let end = format!("{}t", prefix.trim_end_matches('s'));
     let members = RangeRequest { key: prefix.into(), range_end: end.into(), ..RangeRequest::default() };
-    let found = registered(patiently(STEP, log, || kv.range(&members)));
-    match found.iter().take(size).any(|(other, _)| other == key) || found.len() < size {
-        true => Ok((size, found)),
-        false => Err("discovery: cluster is full".to_owned()),
+    let registered = registrations(retry(STEP, log, || block_on(client.range(&members))));
+    match registered.iter().take(size).any(|(other, _)| other == key) || registered.len() < size {
+        true => Ok((size, registered)),
+        false => Err(DiscoveryError::ClusterFull),
     }
 }
 
-fn size_of(answer: &RangeResponse) -> Result<usize, String> {
-    let pair = answer.kvs.first().ok_or("discovery: size key not found")?;
+fn parse_size(response: &RangeResponse) -> Result<usize, DiscoveryError> {
+    let pair = response.kvs.first().ok_or(DiscoveryError::SizeNotFound)?;
     let size = std::str::from_utf8(&pair.value).ok().and_then(|size| size.parse().ok());
-    size.filter(|size| *size > 0).ok_or_else(|| "discovery: size key is bad".to_owned())
+    size.filter(|size| *size > 0).ok_or(DiscoveryError::InvalidSize)
 }
 
-/// In the order in which they came.
-fn registered(mut answer: RangeResponse) -> Vec<Registered> {
-    answer.kvs.sort_by_key(|pair| pair.create_revision);
+/// Returns the well-formed registrations in the order in which they were created.
+fn registrations(mut response: RangeResponse) -> Vec<Registration> {
+    response.kvs.sort_by_key(|pair| pair.create_revision);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    let all = answer.kvs.iter().map(|pair| (text(&pair.key), text(&pair.value)));
+    let all = response.kvs.iter().map(|pair| (text(&pair.key), text(&pair.value)));
     all.filter(|(_, urls)| urls.contains('=')).collect()
 }
 
-/// Asks until there is an answer.
-fn patiently<T>(step: &str, log: &Logger, ask: impl Fn() -> Result<T, String>) -> T {
-    let mut tries = 0;
+/// Repeats `request` with exponential backoff until it succeeds.
+fn retry<T>(step: &str, log: &Logger, request: impl Fn() -> Result<T, client::Error>) -> T {
+    let mut exponent = 0;
     loop {
-        let error = match ask() {
-            Ok(answer) => return answer,
-            Err(error) => error,
+        let error = match request() {
+            Ok(response) => return response,
+            Err(error) => error.to_string(),
         };
-        tries = (tries + 1).min(DOUBLINGS_MAX);
-        let pause = Duration::from_secs(1 << tries);
+        exponent = (exponent + 1).min(BACKOFF_EXPONENT_MAX);
+        let backoff = Duration::from_secs(1 << exponent);
         log.warn(
             "retry connecting to discovery service",
-            &[("reason", &step), ("backoff", &pause), ("error", &error)],
+            &[("reason", &step), ("backoff", &backoff), ("error", &error)],
         );
-        std::thread::sleep(pause);
+        std::thread::sleep(backoff);
     }
 }
 
@@ -119,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    fn answer(pairs: &[(&str, &str, i64)]) -> RangeResponse {
+    fn response(pairs: &[(&str, &str, i64)]) -> RangeResponse {
         let pair = |&(key, value, create_revision): &(&str, &str, i64)| KeyValue {
             key: key.to_owned().into(),
             value: value.to_owned().into(),
@@ -130,22 +150,26 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_numbers_above_nothing() {
-        assert_eq!(size_of(&answer(&[("size", "3", 1)])), Ok(3));
-        assert_eq!(size_of(&answer(&[])), Err("discovery: size key not found".into()));
+    fn cluster_size_must_be_a_positive_integer() {
+        let parse =
+            |pairs: &[(&str, &str, i64)]| parse_size(&response(pairs)).map_err(|error| error.to_string());
+        assert_eq!(parse(&[("size", "3", 1)]), Ok(3));
+        assert_eq!(parse(&[]), Err("discovery: size key not found".into()));
         for bad in ["0", "-1", "three", ""] {
-            assert_eq!(
-                size_of(&answer(&[("size", bad, 1)])),
-                Err("discovery: size key is bad".into()),
-                "{bad}"
-            );
+            assert_eq!(parse(&[("size", bad, 1)]), Err("discovery: size key is bad".into()), "{bad}");
         }
     }
 
     #[test]
-    fn whoever_came_first_is_first() {
-        let found =
-            registered(answer(&[("m/1", "a=http://a:1", 9), ("m/2", " b=http://b:1 ", 7), ("m/3", "?", 8)]));
-        assert_eq!(found, [("m/2".into(), "b=http://b:1".into()), ("m/1".into(), "a=http://a:1".into())]);
+    fn registrations_are_ordered_by_creation() {
+        let registered = registrations(response(&[
+            ("m/1", "a=http://a:1", 9),
+            ("m/2", " b=http://b:1 ", 7),
+            ("m/3", "?", 8),
+        ]));
+        assert_eq!(
+            registered,
+            [("m/2".into(), "b=http://b:1".into()), ("m/1".into(), "a=http://a:1".into())]
+        );
     }
 }

@@ -1,52 +1,54 @@
-//! The syntax of a command line, which is that of Go's `flag` package.
+//! Parses the command line with the syntax of Go's `flag` package.
 //!
-//! `-x v`, `-x=v`, `--x v` and `--x=v` mean the same; a boolean takes a value only after `=`. The first
-//! argument that does not begin with a dash ends the flags, as does `--`. A flag given twice counts as given
-//! last.
+//! `-x v`, `-x=v`, `--x v` and `--x=v` are equivalent, except that a boolean flag takes a value only after
+//! `=`. Flag parsing stops at `--` or at the first argument that does not begin with a dash. If a flag is
+//! repeated, the last value wins.
 
-use super::kind::Kind;
-use super::{Given, table};
+use super::error::UsageError;
+use super::kind::ValueKind;
+use super::table;
+use super::values::FlagValues;
 
-/// A command line whose flags are all good.
+/// The result of parsing a command line that has no invalid flag.
 pub(super) enum Parsed {
-    /// Nothing but flags.
+    /// The command line consists only of flags.
     Flags,
-    /// `-h` or `--help` came first.
+    /// `-h` or `--help` was found. The arguments after it were not parsed.
     Help,
-    /// This argument follows the flags.
-    Stray(String),
+    /// The flags are followed by this positional argument.
+    Positional(String),
 }
 
-/// Puts what `args` sets into `given`; a complaint is what Go prints before the usage.
-pub(super) fn parse(args: &[String], given: &mut Given) -> Result<Parsed, String> {
+/// Parses `args` and stores the flag values in `values`.
+pub(super) fn parse(args: &[String], values: &mut FlagValues) -> Result<Parsed, UsageError> {
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
         let Some(name) = arg.strip_prefix('-').filter(|name| !name.is_empty()) else {
-            return Ok(Parsed::Stray(arg.clone()));
+            return Ok(Parsed::Positional(arg.clone()));
         };
         let name = match name.strip_prefix('-') {
-            Some("") => return Ok(rest.next().cloned().map_or(Parsed::Flags, Parsed::Stray)),
+            Some("") => return Ok(rest.next().cloned().map_or(Parsed::Flags, Parsed::Positional)),
             Some(name) => name,
             None => name,
         };
         if name.starts_with(['-', '=']) {
-            return Err(format!("bad flag syntax: {arg}"));
+            return Err(UsageError::BadSyntax(arg.clone()));
         }
         let (name, value) = name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value)));
         let Some(flag) = table::find(name) else {
             if name == "help" || name == "h" {
                 return Ok(Parsed::Help);
             }
-            return Err(format!("flag provided but not defined: -{name}"));
+            return Err(UsageError::UnknownFlag(name.to_owned()));
         };
         let value = match value {
             Some(value) => value,
             None if flag.kind.is_bool() => "true",
-            None => rest.next().ok_or_else(|| format!("flag needs an argument: -{name}"))?,
+            None => rest.next().ok_or(UsageError::MissingValue(flag.name))?,
         };
-        given.put(flag, value).map_err(|why| match flag.kind {
-            Kind::Bool => format!("invalid boolean value {value:?} for -{name}: {why}"),
-            _ => format!("invalid value {value:?} for flag -{name}: {why}"),
+        values.set(flag, value).map_err(|error| match flag.kind {
+            ValueKind::Bool => UsageError::InvalidBool { flag: flag.name, value: value.to_owned(), error },
+            _ => UsageError::InvalidValue { flag: flag.name, value: value.to_owned(), error },
         })?;
     }
     Ok(Parsed::Flags)
@@ -61,32 +63,32 @@ mod tests {
     #[test]
     fn all_spellings_of_a_flag_are_equal() {
         for line in ["--name a", "--name=a", "-name a", "-name=a", "--name b --name a"] {
-            let mut given = Given::default();
+            let mut values = FlagValues::default();
             let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-            assert!(matches!(parse(&args, &mut given), Ok(Parsed::Flags)));
-            assert_eq!(given.text("name"), "a", "{line}");
+            assert!(matches!(parse(&args, &mut values), Ok(Parsed::Flags)));
+            assert_eq!(values.text("name"), "a", "{line}");
         }
     }
 
     #[test]
-    fn booleans() {
+    fn boolean_flag_takes_an_optional_value() {
         for (line, value) in [("--auto-tls", true), ("--auto-tls=false", false), ("-auto-tls=1", true)] {
-            let mut given = Given::default();
-            assert!(parse(&[line.to_owned()], &mut given).is_ok());
-            assert_eq!(given.bool("auto-tls"), value, "{line}");
+            let mut values = FlagValues::default();
+            assert!(parse(&[line.to_owned()], &mut values).is_ok());
+            assert_eq!(values.bool("auto-tls"), value, "{line}");
         }
     }
 
     #[test]
-    fn historic_flags_are_taken() {
+    fn obsolete_flags_are_accepted() {
         let args = ["--vv=3", "--snapshot", "--test.coverprofile=x"].map(str::to_owned);
-        assert!(matches!(parse(&args, &mut Given::default()), Ok(Parsed::Flags)));
+        assert!(matches!(parse(&args, &mut FlagValues::default()), Ok(Parsed::Flags)));
     }
 
-    /// The texts of etcd 3.6.16, seen.
+    /// The expected messages were recorded from etcd 3.6.16.
     #[test]
-    fn complaints_are_those_of_etcd() {
-        for (line, complaint) in [
+    fn syntax_errors_match_etcd() {
+        for (line, expected) in [
             ("--heartbeat-interval=abc", r#"invalid value "abc" for flag -heartbeat-interval: parse error"#),
             ("--heartbeat-interval -5", r#"invalid value "-5" for flag -heartbeat-interval: parse error"#),
             ("--pre-vote=maybe", r#"invalid boolean value "maybe" for -pre-vote: parse error"#),
@@ -127,15 +129,15 @@ mod tests {
             ),
         ] {
             match read_line(line, &[]) {
-                Outcome::Answer(answer) => assert_eq!(answer, help::complaint(complaint), "{line}"),
+                Outcome::EarlyExit(exit) => assert_eq!(exit, help::usage_error(expected), "{line}"),
                 other => panic!("{line}: {other:?}"),
             }
         }
     }
 
     #[test]
-    fn help_is_noticed_in_order() {
-        assert!(matches!(read_line("--name a -h --nope", &[]), Outcome::Answer(answer) if answer.code == 0));
-        assert!(matches!(read_line("--nope --help", &[]), Outcome::Answer(answer) if answer.code == 2));
+    fn help_flag_is_honoured_unless_an_invalid_flag_precedes_it() {
+        assert!(matches!(read_line("--name a -h --nope", &[]), Outcome::Help));
+        assert!(matches!(read_line("--nope --help", &[]), Outcome::EarlyExit(exit) if exit.code == 2));
     }
 }

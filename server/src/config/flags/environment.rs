@@ -1,41 +1,49 @@
-//! `ETCD_*` variables: etcd's `pkg/flags/flag.go`, its order and its sentences.
+//! Reads flag values from `ETCD_*` environment variables. The order of the checks and the log messages are
+//! those of etcd's `pkg/flags/flag.go`.
 
-use super::{Failure, Given, Note, table};
+use super::outcome::{DeferredLog, Failure};
+use super::table;
+use super::values::FlagValues;
 use crate::telemetry::logging::Level;
 
 const PREFIX: &str = "ETCD_";
 
-/// Reserved for images and scripts; etcd warns of it and goes on without.
+/// Container images and scripts use this variable for their own purposes, so it does not set `--version`. As
+/// in etcd, it is ignored with a warning.
 const VERSION: &str = "ETCD_VERSION";
 
-/// The value of variable `name`; an empty one counts as absent.
+/// Returns the value of the variable `name`. An empty variable counts as unset.
 pub(super) fn value<'a>(env: &'a [(String, String)], name: &str) -> Option<&'a str> {
     env.iter().find(|(key, value)| key == name && !value.is_empty()).map(|(_, value)| value.as_str())
 }
 
-/// Sets from `env` what no flag set. A variable for a flag that is set ends the start.
-pub(super) fn apply(env: &[(String, String)], given: &mut Given) -> Result<(), Failure> {
+/// Sets the flags that were not on the command line from `env`. Fails if a value is invalid, or if a flag is
+/// set both on the command line and by its variable.
+pub(super) fn apply(env: &[(String, String)], values: &mut FlagValues) -> Result<(), Failure> {
     let mut notes = Vec::new();
     if let Some(value) = value(env, VERSION) {
-        let note = Note::new(Level::Warn, "cannot set special environment variable");
-        notes.push(note.with("key", VERSION).with("value", value));
+        let entry = DeferredLog::new(Level::Warn, "cannot set special environment variable");
+        notes.push(entry.with("key", VERSION).with("value", value));
     }
-    // Go visits flags by name, and the last complaint is the one it returns.
-    let mut rows: Vec<_> = table::rows().filter(|flag| flag.name != "version").collect();
-    rows.sort_by_key(|flag| flag.name);
-    let on_command_line: Vec<String> =
-        rows.iter().filter(|flag| given.is_set(flag.name)).map(|flag| table::variable(flag.name)).collect();
+    // Go visits the flags in alphabetical order and returns the last error.
+    let mut flags: Vec<_> = table::all_flags().filter(|flag| flag.name != "version").collect();
+    flags.sort_by_key(|flag| flag.name);
+    let on_command_line: Vec<String> = flags
+        .iter()
+        .filter(|flag| values.is_set(flag.name))
+        .map(|flag| table::env_var_name(flag.name))
+        .collect();
     let mut used = Vec::new();
-    let mut complaint = None;
-    for flag in rows {
-        let name = table::variable(flag.name);
+    let mut last_error = None;
+    for flag in flags {
+        let name = table::env_var_name(flag.name);
         let Some(value) = value(env, &name).filter(|_| !on_command_line.contains(&name)) else { continue };
-        match given.put(flag, value) {
+        match values.set(flag, value) {
             Ok(()) => {
-                let note = Note::new(Level::Info, "recognized and used environment variable");
-                notes.push(note.with("variable-name", name.as_str()).with("variable-value", value));
+                let entry = DeferredLog::new(Level::Info, "recognized and used environment variable");
+                notes.push(entry.with("variable-name", name.as_str()).with("variable-value", value));
             }
-            Err(why) => complaint = Some(format!("invalid value {value:?} for {name}: {why}")),
+            Err(reason) => last_error = Some(format!("invalid value {value:?} for {name}: {reason}")),
         }
         used.push(name);
     }
@@ -44,31 +52,32 @@ pub(super) fn apply(env: &[(String, String)], given: &mut Given) -> Result<(), F
             return Err(Failure { notes, last: shadowed(name) });
         }
         if !used.contains(name) {
-            let note = Note::new(Level::Warn, "unrecognized environment variable");
-            notes.push(note.with("environment-variable", format!("{name}={value}")));
+            let entry = DeferredLog::new(Level::Warn, "unrecognized environment variable");
+            notes.push(entry.with("environment-variable", format!("{name}={value}")));
         }
     }
-    match complaint {
-        Some(complaint) => Err(Failure::verify(notes, complaint)),
+    match last_error {
+        Some(last_error) => Err(Failure::verify(notes, last_error)),
         None => {
-            given.notes.append(&mut notes);
+            values.notes.append(&mut notes);
             Ok(())
         }
     }
 }
 
-/// The doubled parenthesis is etcd's.
-fn shadowed(name: &str) -> Note {
+/// Returns the fatal message for a variable whose flag is also on the command line. The unbalanced
+/// parenthesis is copied from etcd.
+fn shadowed(name: &str) -> DeferredLog {
     let msg = "conflicting environment variable is shadowed by corresponding command-line flag \
                (either unset environment variable or disable flag))";
-    Note::new(Level::Fatal, msg).with("environment-variable", name)
+    DeferredLog::new(Level::Fatal, msg).with("environment-variable", name)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::config::flags::tests::read_line;
-    use crate::config::flags::{Field, Outcome};
+    use crate::config::flags::{LogField, Outcome};
 
     fn failure(line: &str, env: &[(&str, &str)]) -> Failure {
         match read_line(line, env) {
@@ -77,24 +86,24 @@ mod tests {
         }
     }
 
-    fn messages(notes: &[Note]) -> Vec<(&str, &str)> {
+    fn messages(notes: &[DeferredLog]) -> Vec<(&str, &str)> {
         notes
             .iter()
-            .map(|note| match &note.fields.last().unwrap().1 {
-                Field::Text(text) => (note.msg.as_str(), text.as_str()),
-                Field::List(_) => panic!("{note:?}"),
+            .map(|entry| match &entry.fields.last().unwrap().1 {
+                LogField::Text(text) => (entry.msg.as_str(), text.as_str()),
+                LogField::List(_) => panic!("{entry:?}"),
             })
             .collect()
     }
 
     #[test]
-    fn variables_set_what_flags_do_not() {
+    fn variables_set_flags_that_are_not_on_the_command_line() {
         let env = [("ETCD_NAME", "a"), ("ETCD_HEARTBEAT_INTERVAL", "50"), ("PATH", "/bin")];
         match read_line("--election-timeout=600", &env) {
-            Outcome::Serve(given) => {
-                assert_eq!((given.text("name"), given.uint("heartbeat-interval")), ("a", 50));
+            Outcome::Serve(values) => {
+                assert_eq!((values.text("name"), values.uint("heartbeat-interval")), ("a", 50));
                 assert_eq!(
-                    messages(&given.notes),
+                    messages(&values.notes),
                     [
                         ("recognized and used environment variable", "50"),
                         ("recognized and used environment variable", "a"),
@@ -106,22 +115,22 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_and_its_variable_conflict() {
+    fn setting_a_flag_and_its_variable_is_fatal() {
         for value in ["foo", ""] {
             let failure = failure("--name=bar", &[("ETCD_NAME", value)]);
             assert_eq!(
                 failure.last.msg,
-                "conflicting environment variable is shadowed by corresponding command-line flag (either unset \
-                 environment variable or disable flag))"
+                "conflicting environment variable is shadowed by corresponding command-line flag (either \
+                 unset environment variable or disable flag))"
             );
             assert_eq!(failure.last.level, Level::Fatal);
             assert_eq!(failure.last.fields, [("environment-variable", "ETCD_NAME".into())]);
         }
     }
 
-    /// As etcd 3.6.16 answered, line by line.
+    /// The expected messages and their order were recorded from etcd 3.6.16.
     #[test]
-    fn unknown_and_bad_variables() {
+    fn unknown_variables_are_logged_and_invalid_values_are_rejected() {
         let env =
             [("ETCD_HEARTBEAT_INTERVAL", "abc"), ("ETCD_ZZZ", "1"), ("ETCD_VERSION", "3"), ("ETCD_CORS", "")];
         let failure = failure("", &env);

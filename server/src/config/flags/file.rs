@@ -1,19 +1,22 @@
-//! The configuration file: YAML or JSON with flag names as keys, after etcd's `embed/config.go`.
+//! Reads flag values from a YAML or JSON configuration file, following etcd's `embed/config.go`.
 //!
-//! Every value becomes the text its flag would take and goes through the flag's own check. Four sections
-//! nest; unknown keys are ignored, as in etcd. Durations are numbers of nanoseconds, because Go reads them
-//! so.
+//! The keys are flag names, except in the four nested sections listed in [`NESTED`]. Each value is converted
+//! to the text that its flag would take, and is then validated like a command-line value. Unknown keys are
+//! ignored, as in etcd. Durations are integers in nanoseconds, because that is how Go decodes them.
 
 use std::io;
 
+use net::gocompat::os_error;
 use serde_norway::{Mapping, Value};
 
-use super::kind::Kind;
+use super::error::FileError;
+use super::kind::ValueKind;
+use super::outcome::{DeferredLog, Failure};
 use super::table::{self, Flag, Support};
-use super::{Failure, Given, Note, reason};
+use super::values::FlagValues;
 use crate::telemetry::logging::Level;
 
-/// Keys within sections, by path, and their flags.
+/// The dotted path of each key in a nested section, and the flag that it sets.
 #[rustfmt::skip]
 const NESTED: &[(&str, &str)] = &[
     ("client-transport-security.cert-file", "cert-file"),
@@ -52,7 +55,8 @@ const NESTED: &[(&str, &str)] = &[
     ("discovery-config.client.auth.password", "discovery-password"),
 ];
 
-/// Flags that have no key in etcd's files: they are silently ignored there, and here.
+/// Flags that have no key in etcd's configuration file. As in etcd, keys with these names are silently
+/// ignored.
 const NOT_IN_FILES: &[&str] = &[
     "config-file",
     "version",
@@ -63,122 +67,129 @@ const NOT_IN_FILES: &[&str] = &[
     "discovery-fallback",
 ];
 
-/// Reads the file at `path`.
-pub(super) fn read(path: String, read_file: &dyn Fn(&str) -> io::Result<Vec<u8>>) -> Result<Given, Failure> {
+/// Reads the configuration file at `path`. Flags that it does not mention keep their defaults.
+pub(super) fn read(
+    path: String,
+    read_file: &dyn Fn(&str) -> io::Result<Vec<u8>>,
+) -> Result<FlagValues, Failure> {
     let fail = |error: String| Failure::verify(Vec::new(), error);
     let bytes = read_file(&path).map_err(|error| {
         let verb = if error.kind() == io::ErrorKind::IsADirectory { "read" } else { "open" };
-        fail(format!("{verb} {path}: {}", reason(&error)))
+        fail(format!("{verb} {path}: {}", os_error::message(&error)))
     })?;
-    let yaml: Value = serde_norway::from_slice(&bytes)
-        .map_err(|error| fail(format!("error converting YAML to JSON: yaml: {error}")))?;
-    let mut given = Given::default();
-    match yaml {
-        Value::Null => {}
-        Value::Mapping(top) => apply(&top, &mut given).map_err(fail)?,
-        _ => return Err(fail("error unmarshaling JSON: the file is not a mapping".to_owned())),
-    }
-    let msg = "loaded server configuration, other configuration command line flags and environment variables will \
-               be ignored if provided";
-    given.notes.push(Note::new(Level::Info, msg).with("path", path.as_str()));
-    given.config_file = Some(path);
-    Ok(given)
+    let mut values = parse(&bytes).map_err(|error| fail(error.to_string()))?;
+    let msg = "loaded server configuration, other configuration command line flags and environment \
+               variables will be ignored if provided";
+    values.notes.push(DeferredLog::new(Level::Info, msg).with("path", path.as_str()));
+    values.config_file = Some(path);
+    Ok(values)
 }
 
-fn apply(top: &Mapping, given: &mut Given) -> Result<(), String> {
-    for flag in table::rows().filter(|flag| is_top_level(flag)) {
-        if let Some(value) = key_of(top, flag.name) {
-            set(given, flag, flag.name, value)?;
+fn parse(bytes: &[u8]) -> Result<FlagValues, FileError> {
+    let mut values = FlagValues::default();
+    match serde_norway::from_slice(bytes)? {
+        Value::Null => {}
+        Value::Mapping(top) => apply(&top, &mut values)?,
+        _ => return Err(FileError::NotAMapping("the file".to_owned())),
+    }
+    Ok(values)
+}
+
+fn apply(top: &Mapping, values: &mut FlagValues) -> Result<(), FileError> {
+    for flag in table::all_flags().filter(|flag| is_top_level(flag)) {
+        if let Some(value) = get_ignoring_case(top, flag.name) {
+            set(values, flag, flag.name, value)?;
         }
     }
-    // A historic misspelling that etcd keeps reading.
-    if let Some(value) = key_of(top, "experimental-snapshot-catch-up-entries") {
-        let flag = table::find("experimental-snapshot-catchup-entries").expect("it has a row");
-        set(given, flag, "experimental-snapshot-catch-up-entries", value)?;
+    // etcd also accepts this older spelling of the key.
+    if let Some(value) = get_ignoring_case(top, "experimental-snapshot-catch-up-entries") {
+        let flag = table::find("experimental-snapshot-catchup-entries").expect("the flag is in the table");
+        set(values, flag, "experimental-snapshot-catch-up-entries", value)?;
     }
     for (path, name) in NESTED {
         if let Some(value) = nested(top, path)? {
-            set(given, table::find(name).expect("nested keys name rows"), path, value)?;
+            set(values, table::find(name).expect("the flag is in the table"), path, value)?;
         }
     }
     Ok(())
 }
 
-/// Keys of flags that nest or that files do not know are ignored like any unknown key.
+/// Returns true if `flag` can be set by a top-level key. The names of other flags are ignored like any
+/// unknown key.
 fn is_top_level(flag: &Flag) -> bool {
-    let nests = NESTED.iter().any(|(_, name)| *name == flag.name);
-    !nests && !NOT_IN_FILES.contains(&flag.name) && flag.support != Support::Historic
+    let is_nested = NESTED.iter().any(|(_, name)| *name == flag.name);
+    !is_nested && !NOT_IN_FILES.contains(&flag.name) && flag.support != Support::Obsolete
 }
 
-/// The value of `name`, in any case, as Go's JSON finds it.
-fn key_of<'a>(mapping: &'a Mapping, name: &str) -> Option<&'a Value> {
+/// Looks up the key `name` without regard to case, as Go's JSON decoder does.
+fn get_ignoring_case<'a>(mapping: &'a Mapping, name: &str) -> Option<&'a Value> {
     let same = |key: &Value| key.as_str().is_some_and(|key| key.eq_ignore_ascii_case(name));
     mapping.iter().find(|(key, _)| same(key)).map(|(_, value)| value)
 }
 
-/// The value at `path`; a section that is no mapping is an error.
-fn nested<'a>(top: &'a Mapping, path: &str) -> Result<Option<&'a Value>, String> {
+/// Looks up the dotted `path`. Fails if a section on the path is not a mapping.
+fn nested<'a>(top: &'a Mapping, path: &str) -> Result<Option<&'a Value>, FileError> {
     let (sections, name) = path.rsplit_once('.').expect("nested keys have a section");
     let mut mapping = top;
     for section in sections.split('.') {
-        mapping = match key_of(mapping, section) {
+        mapping = match get_ignoring_case(mapping, section) {
             None | Some(Value::Null) => return Ok(None),
             Some(Value::Mapping(mapping)) => mapping,
-            Some(_) => return Err(format!("error unmarshaling JSON: {section} is not a mapping")),
+            Some(_) => return Err(FileError::NotAMapping(section.to_owned())),
         };
     }
-    Ok(key_of(mapping, name))
+    Ok(get_ignoring_case(mapping, name))
 }
 
-fn set(given: &mut Given, flag: &'static Flag, key: &str, value: &Value) -> Result<(), String> {
-    let Some(text) = as_text(flag.kind, value).map_err(|wrong| wrong.sentence(key, flag.kind))? else {
+fn set(values: &mut FlagValues, flag: &'static Flag, key: &str, value: &Value) -> Result<(), FileError> {
+    let Some(text) = as_text(flag.kind, value).map_err(|wrong| wrong.into_error(key, flag.kind))? else {
         return Ok(());
     };
-    if text.is_empty() && matches!(flag.kind, Kind::Origins | Kind::OneOf(_)) {
+    if text.is_empty() && matches!(flag.kind, ValueKind::Origins | ValueKind::OneOf(_)) {
         return Ok(());
     }
-    given.put(flag, &text).map_err(|why| match flag.kind {
-        Kind::Urls => format!("unexpected error setting up {key}: {why}"),
-        // The state is no closed set in a file: etcd checks it later.
-        Kind::OneOf(_) if flag.name == "initial-cluster-state" => format!("unexpected clusterState {text:?}"),
-        _ => why,
+    values.set(flag, &text).map_err(|error| match flag.kind {
+        ValueKind::Urls => FileError::InvalidUrls { key: key.to_owned(), error },
+        // etcd decodes this key as a free-form string and validates it later, with a different message.
+        ValueKind::OneOf(_) if flag.name == "initial-cluster-state" => {
+            FileError::UnknownClusterState(text.clone())
+        }
+        _ => FileError::InvalidValue(error),
     })
 }
 
-/// A value of the wrong type, as Go names types of JSON.
+/// A value of the wrong type. The field describes the value as Go's JSON decoder does, for example `array` or
+/// `number -1`.
 struct WrongType(String);
 
 impl WrongType {
-    fn sentence(&self, key: &str, kind: Kind) -> String {
+    /// Adds the Go field and type that etcd decodes `key` into, which its error message names.
+    fn into_error(self, key: &str, kind: ValueKind) -> FileError {
         let field = match kind {
             _ if key.contains("-transport-security.") => "securityConfig.configJSON",
-            Kind::Urls | Kind::Origins | Kind::Names => "configYAML.configJSON",
+            ValueKind::Urls | ValueKind::Origins | ValueKind::Set => "configYAML.configJSON",
             _ => "configYAML.Config",
         };
         let go_type = match kind {
-            Kind::Bool => "bool",
-            Kind::Int => "int64",
-            Kind::Uint => "uint",
-            Kind::Uint32 => "uint32",
-            Kind::Span => "time.Duration",
-            Kind::List => "[]string",
+            ValueKind::Bool => "bool",
+            ValueKind::Int => "int64",
+            ValueKind::Uint => "uint",
+            ValueKind::Uint32 => "uint32",
+            ValueKind::Duration => "time.Duration",
+            ValueKind::List => "[]string",
             _ => "string",
         };
-        format!(
-            "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {} into Go struct field \
-             {field}.{key} of type {go_type}",
-            self.0
-        )
+        FileError::WrongType { found: self.0, go_field: format!("{field}.{key}"), go_type }
     }
 }
 
-/// The text a flag of `kind` would be given; `None` for null.
-fn as_text(kind: Kind, value: &Value) -> Result<Option<String>, WrongType> {
+/// Converts `value` to the text that a flag of type `kind` would take. Returns `None` for a null value.
+fn as_text(kind: ValueKind, value: &Value) -> Result<Option<String>, WrongType> {
     let wrong = || {
         WrongType(match value {
             Value::Bool(_) => "bool".to_owned(),
-            // Go leaves the value out where the type alone is wrong.
-            Value::Number(_) if kind == Kind::Bool => "number".to_owned(),
+            // Go omits the number itself if no number would be acceptable.
+            Value::Number(_) if kind == ValueKind::Bool => "number".to_owned(),
             Value::Number(number) => format!("number {number}"),
             Value::String(_) => "string".to_owned(),
             Value::Sequence(_) => "array".to_owned(),
@@ -187,16 +198,20 @@ fn as_text(kind: Kind, value: &Value) -> Result<Option<String>, WrongType> {
     };
     Ok(Some(match (kind, value) {
         (_, Value::Null) => return Ok(None),
-        (Kind::Bool, Value::Bool(on)) => on.to_string(),
-        (Kind::Int, Value::Number(number)) if number.is_i64() => number.to_string(),
-        (Kind::Uint, Value::Number(number)) if number.is_u64() => number.to_string(),
-        (Kind::Uint32, Value::Number(number)) if number.as_u64().is_some_and(fits_u32) => number.to_string(),
-        (Kind::Span, Value::Number(number)) if number.is_i64() => format!("{number}ns"),
-        (Kind::Bool | Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Span, _) => return Err(wrong()),
-        (_, Value::Sequence(items)) if matches!(kind, Kind::List | Kind::Names) => {
+        (ValueKind::Bool, Value::Bool(on)) => on.to_string(),
+        (ValueKind::Int, Value::Number(number)) if number.is_i64() => number.to_string(),
+        (ValueKind::Uint, Value::Number(number)) if number.is_u64() => number.to_string(),
+        (ValueKind::Uint32, Value::Number(number)) if number.as_u64().is_some_and(fits_u32) => {
+            number.to_string()
+        }
+        (ValueKind::Duration, Value::Number(number)) if number.is_i64() => format!("{number}ns"),
+        (ValueKind::Bool | ValueKind::Int | ValueKind::Uint | ValueKind::Uint32 | ValueKind::Duration, _) => {
+            return Err(wrong());
+        }
+        (_, Value::Sequence(items)) if matches!(kind, ValueKind::List | ValueKind::Set) => {
             items.iter().map(scalar).collect::<Option<Vec<_>>>().ok_or_else(wrong)?.join(",")
         }
-        (Kind::List, _) => return Err(wrong()),
+        (ValueKind::List, _) => return Err(wrong()),
         (_, value) => scalar(value).ok_or_else(wrong)?,
     }))
 }
@@ -205,7 +220,7 @@ fn fits_u32(number: u64) -> bool {
     number <= u32::MAX.into()
 }
 
-/// Scalars are texts where a text is wanted.
+/// Converts a string, boolean or number to text. Returns `None` for any other value.
 fn scalar(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
@@ -219,13 +234,13 @@ fn scalar(value: &Value) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn given(yaml: &str) -> Result<Given, String> {
+    fn read_yaml(yaml: &str) -> Result<FlagValues, String> {
         let bytes = yaml.as_bytes().to_vec();
         read("c.yml".to_owned(), &|_| Ok(bytes.clone())).map_err(|failure| failure.error().to_owned())
     }
 
     #[test]
-    fn keys_are_flags() {
+    fn keys_set_the_corresponding_flags() {
         let cases: &[(&str, &str, &str)] = &[
             ("name: a", "name", "a"),
             ("name: 1", "name", "1"),
@@ -247,7 +262,7 @@ mod tests {
             ("Name: a", "name", "a"),
             ("socket-options: {reuse-port: true}", "socket-reuse-port", "true"),
             ("experimental-snapshot-catch-up-entries: 7", "experimental-snapshot-catchup-entries", "7"),
-            // Null, unknown and misplaced keys are nothing.
+            // Null values, unknown keys and keys in the wrong section are ignored.
             ("name:", "name", "default"),
             ("no-such-key: 3", "name", "default"),
             ("cert-file: c", "cert-file", ""),
@@ -256,16 +271,16 @@ mod tests {
             ("", "name", "default"),
         ];
         for (yaml, name, value) in cases {
-            assert_eq!(given(yaml).unwrap().text(name), *value, "{yaml}");
+            assert_eq!(read_yaml(yaml).unwrap().text(name), *value, "{yaml}");
         }
     }
 
-    /// The texts of etcd 3.6.16, seen.
+    /// The expected messages were recorded from etcd 3.6.16.
     #[test]
-    fn complaints_are_those_of_etcd() {
+    fn type_and_value_errors_match_etcd() {
         const HEAD: &str = "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal ";
         const FIELD: &str = " into Go struct field configYAML.Config.";
-        for (yaml, complaint) in [
+        for (yaml, expected) in [
             (
                 "grpc-keepalive-min-time: 5s",
                 format!("{HEAD}string{FIELD}grpc-keepalive-min-time of type time.Duration"),
@@ -280,27 +295,28 @@ mod tests {
             (
                 "peer-transport-security: {cert-file: [a]}",
                 format!(
-                    "{HEAD}array into Go struct field securityConfig.configJSON.peer-transport-security.cert-file of \
-                     type string"
+                    "{HEAD}array into Go struct field \
+                     securityConfig.configJSON.peer-transport-security.cert-file of type string"
                 ),
             ),
             (
                 "listen-client-urls: foo",
-                "unexpected error setting up listen-client-urls: URL scheme must be http, https, unix, or unixs: foo"
+                "unexpected error setting up listen-client-urls: URL scheme must be http, https, unix, or \
+                 unixs: foo"
                     .to_owned(),
             ),
             ("feature-gates: Foo=true", "unrecognized feature gate: Foo".to_owned()),
             ("initial-cluster-state: foo", "unexpected clusterState \"foo\"".to_owned()),
         ] {
-            assert_eq!(given(yaml).unwrap_err(), complaint, "{yaml}");
+            assert_eq!(read_yaml(yaml).unwrap_err(), expected, "{yaml}");
         }
     }
 
     #[test]
-    fn a_file_that_is_no_yaml_is_refused() {
-        assert!(given("name: [a").unwrap_err().starts_with("error converting YAML to JSON: yaml: "));
+    fn malformed_yaml_is_rejected() {
+        assert!(read_yaml("name: [a").unwrap_err().starts_with("error converting YAML to JSON: yaml: "));
         for yaml in ["[1, 2]", "peer-transport-security: 3", "discovery-config: {client: []}"] {
-            assert!(given(yaml).unwrap_err().ends_with(" is not a mapping"), "{yaml}");
+            assert!(read_yaml(yaml).unwrap_err().ends_with(" is not a mapping"), "{yaml}");
         }
     }
 }

@@ -1,35 +1,36 @@
-//! Feature gates: `--feature-gates A=true,B=false`.
+//! Feature gates, which are set with `--feature-gates A=true,B=false`.
 //!
-//! The gates of etcd 3.6 (its `server/features`), with the two that stand for all alpha and all beta ones.
-//! Those that compare members work, and that which notes the time left of leases; the others change nothing here, and
-//! are known so that a manifest that names them starts.
+//! The list contains the gates of etcd 3.6 (`server/features`), plus `AllAlpha` and `AllBeta`, which set all
+//! gates of one stage. Kontiki implements `CompactHashCheck`, `InitialCorruptCheck` and `LeaseCheckpoint`.
+//! The other gates have no effect, and are accepted so that existing manifests keep working.
 
 use std::collections::BTreeMap;
 
-use super::kind::parse_bool;
+use super::error::ValueError;
+use super::strconv::parse_bool;
 
-/// One gate of etcd 3.6.
+/// A feature gate of etcd 3.6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gate {
-    /// Name as given in `--feature-gates`.
+    /// The name used in `--feature-gates`.
     pub name: &'static str,
-    /// Maturity.
+    /// The maturity of the feature.
     pub stage: Stage,
-    /// Value when nothing sets it.
+    /// Whether the gate is enabled by default.
     pub default: bool,
 }
 
-/// How far a feature has come.
+/// The maturity of a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Off unless asked for.
+    /// The feature is disabled by default.
     Alpha,
-    /// On unless asked otherwise.
+    /// The feature is enabled by default.
     Beta,
 }
 
 impl Stage {
-    /// As metrics and help texts write it.
+    /// Returns the name of the stage as it appears in metrics and in the help.
     pub fn name(self) -> &'static str {
         match self {
             Stage::Alpha => "ALPHA",
@@ -41,7 +42,7 @@ impl Stage {
 const ALL_ALPHA: &str = "AllAlpha";
 const ALL_BETA: &str = "AllBeta";
 
-/// Every gate, by name.
+/// All feature gates, sorted by name.
 pub const GATES: &[Gate] = &[
     Gate { name: ALL_ALPHA, stage: Stage::Alpha, default: false },
     Gate { name: ALL_BETA, stage: Stage::Beta, default: false },
@@ -54,30 +55,33 @@ pub const GATES: &[Gate] = &[
     Gate { name: "TxnModeWriteWithSharedBuffer", stage: Stage::Beta, default: true },
 ];
 
-/// Reads `Gate=bool,...`; the error is etcd's sentence.
-pub fn parse(text: &str) -> Result<BTreeMap<&'static str, bool>, String> {
+/// Parses a list of the form `Gate=bool,...`.
+pub(super) fn parse(text: &str) -> Result<BTreeMap<&'static str, bool>, ValueError> {
     let mut set = BTreeMap::new();
     for part in text.split(',').filter(|part| !part.is_empty()) {
         let (name, value) = part.split_once('=').map_or((part, None), |(name, value)| (name, Some(value)));
         let name = name.trim();
-        let value = value.ok_or_else(|| format!("missing bool value for {name}"))?.trim();
-        let on = parse_bool(value).ok_or_else(|| {
-            format!(
-                "invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: invalid syntax"
-            )
-        })?;
+        let value = value.ok_or_else(|| ValueError::GateValueMissing(name.to_owned()))?.trim();
+        let on = parse_bool(value)
+            .ok_or_else(|| ValueError::GateValueInvalid { gate: name.to_owned(), value: value.to_owned() })?;
         let gate = GATES.iter().find(|gate| gate.name == name);
-        set.insert(gate.ok_or_else(|| format!("unrecognized feature gate: {name}"))?.name, on);
+        set.insert(gate.ok_or_else(|| ValueError::UnknownGate(name.to_owned()))?.name, on);
     }
     Ok(set)
 }
 
-/// Whether `name` is on after `set`; `AllAlpha` and `AllBeta` speak for the gates that nothing names.
+/// Returns true if the gate `name` is enabled, given the explicitly set gates in `set`.
+///
+/// A gate that is not in `set` follows `AllAlpha` or `AllBeta` if that is set, and otherwise has its default.
+///
+/// # Panics
+///
+/// Panics if `name` is not in [`GATES`].
 pub fn enabled(set: &BTreeMap<&'static str, bool>, name: &str) -> bool {
     if let Some(on) = set.get(name) {
         return *on;
     }
-    let gate = GATES.iter().find(|gate| gate.name == name).expect("callers name gates of the table");
+    let gate = GATES.iter().find(|gate| gate.name == name).expect("the feature gate is listed in GATES");
     let all = match gate.stage {
         Stage::Alpha => ALL_ALPHA,
         Stage::Beta => ALL_BETA,
@@ -90,8 +94,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn complaints_are_those_of_etcd() {
-        for (text, complaint) in [
+    fn parse_errors_match_etcd() {
+        for (text, expected) in [
             ("", None),
             ("AllAlpha=true,,InitialCorruptCheck=F", None),
             (" LeaseCheckpoint = 1 ", None),
@@ -102,12 +106,12 @@ mod tests {
                 Some("invalid value of AllAlpha=x, err: strconv.ParseBool: parsing \"x\": invalid syntax"),
             ),
         ] {
-            assert_eq!(parse(text).err().as_deref(), complaint);
+            assert_eq!(parse(text).err().map(|error| error.to_string()).as_deref(), expected);
         }
     }
 
     #[test]
-    fn groups_speak_for_unnamed_gates() {
+    fn all_alpha_and_all_beta_apply_to_gates_that_are_not_set() {
         for (text, name, on) in [
             ("", "InitialCorruptCheck", false),
             ("", "TxnModeWriteWithSharedBuffer", true),

@@ -1,92 +1,43 @@
-//! From a command line to raw values: flags, `ETCD_*` variables, the configuration file.
+//! Reads flag values from the command line, the `ETCD_*` environment variables and the configuration file.
 //!
-//! The first of two steps, in the manner of ripgrep's low and high arguments: here every value is known to be
-//! of its type, and nothing more. [`config`](crate::config) makes of it a configuration that is valid as a
-//! whole.
+//! This is the first of two steps, like ripgrep's low-level and high-level arguments. It checks only that
+//! each value has the type of its flag. The parent module, [`config`](crate::config), then validates the
+//! values against each other.
 //!
-//! Precedence is etcd's (`etcdmain/config.go`, `pkg/flags`). A configuration file, named by `--config-file`
-//! or `ETCD_CONFIG_FILE`, replaces every other flag and variable. Otherwise a variable sets what no flag set,
-//! and a variable for a flag that *is* set ends the start. Nothing here touches the process: arguments,
-//! variables and the file reader are passed in, and what there is to say is returned.
+//! The precedence rules are etcd's (`etcdmain/config.go`, `pkg/flags`). A configuration file, named by
+//! `--config-file` or `ETCD_CONFIG_FILE`, replaces all other flags and variables. Otherwise a variable
+//! supplies the value of a flag that is not on the command line. Setting both a flag and its variable is an
+//! error.
+//!
+//! The parser is written by hand because it must accept Go's flag syntax and reproduce Go's error messages.
+//! It does no I/O: the arguments, the environment and a file reader are passed in as an [`Invocation`], and
+//! text to print or log is returned.
 
-// Every flag, a row each, and what the values of a row may be.
-mod gates;
-mod kind;
-mod table;
-
-// Where values come from, and where they are kept.
 mod args;
 mod environment;
+mod error;
 mod file;
+mod gates;
+mod help;
+mod invocation;
+mod kind;
+mod outcome;
+mod strconv;
+mod table;
 mod values;
 
-// What there is to say.
-mod help;
-mod outcome;
-
-use std::io;
-
 pub use gates::{GATES, Gate, Stage, enabled as gate_enabled};
-pub use kind::Kind;
-pub(crate) use outcome::reason;
-pub use outcome::{Answer, Failure, Field, Note};
-pub use table::{Flag, SECTIONS, Support, variable};
-pub use values::Given;
-
-/// What the process was started with.
-pub struct Start<'a> {
-    /// The program's name as called, for the log.
-    pub program: &'a str,
-    /// Arguments after the program's name.
-    pub args: &'a [String],
-    /// Environment, as `(name, value)`.
-    pub env: &'a [(String, String)],
-    /// Reads a whole file; only the configuration file is ever asked for.
-    pub read_file: &'a dyn Fn(&str) -> io::Result<Vec<u8>>,
-}
-
-/// What the command line asks for.
-#[derive(Debug)]
-pub enum Outcome {
-    /// A server with these values.
-    Serve(Given),
-    /// Text and an end: help, version, a mistake in the syntax.
-    Answer(Answer),
-    /// An end with a log line.
-    Failed(Failure),
-}
-
-/// Reads what `start` holds.
-pub fn read(start: &Start<'_>) -> Outcome {
-    let mut given = Given::default();
-    match args::parse(start.args, &mut given) {
-        Ok(args::Parsed::Flags) => {}
-        Ok(args::Parsed::Help) => return Outcome::Answer(help::answer()),
-        Ok(args::Parsed::Stray(arg)) => {
-            return Outcome::Failed(Failure::verify(Vec::new(), format!("{arg:?} is not a valid flag")));
-        }
-        Err(complaint) => return Outcome::Answer(help::complaint(&complaint)),
-    }
-    if given.bool("version") {
-        let stdout = crate::version::text();
-        return Outcome::Answer(Answer { stdout, stderr: String::new(), code: 0 });
-    }
-    let path = match given.text("config-file") {
-        "" => environment::value(start.env, &variable("config-file")).unwrap_or("").to_owned(),
-        path => path.to_owned(),
-    };
-    let read = match path.as_str() {
-        "" => environment::apply(start.env, &mut given).map(|()| given),
-        _ => file::read(path, start.read_file),
-    };
-    match read {
-        Ok(given) => Outcome::Serve(given),
-        Err(failure) => Outcome::Failed(failure),
-    }
-}
+pub use help::help_text;
+pub use invocation::{Invocation, Outcome, read};
+pub use kind::ValueKind;
+pub use outcome::{DeferredLog, EarlyExit, Failure, LogField};
+pub use table::{Flag, SECTIONS, Support, all_flags, env_var_name};
+pub use values::FlagValues;
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use super::*;
 
     pub(crate) fn read_line(line: &str, env: &[(&str, &str)]) -> Outcome {
@@ -96,74 +47,78 @@ mod tests {
             "c.yml" => Ok(b"name: from-file\n".to_vec()),
             _ => Err(io::Error::from_raw_os_error(2)),
         };
-        read(&Start { program: "kontiki", args: &args, env: &env, read_file: &read_file })
+        read(&Invocation { program: "kontiki", args: &args, env: &env, read_file: &read_file })
     }
 
-    fn served(line: &str, env: &[(&str, &str)]) -> Given {
+    fn values_of(line: &str, env: &[(&str, &str)]) -> FlagValues {
         match read_line(line, env) {
-            Outcome::Serve(given) => given,
+            Outcome::Serve(values) => values,
             other => panic!("{line}: {other:?}"),
         }
     }
 
     #[test]
-    fn every_row_is_sound() {
+    fn flag_table_is_consistent() {
         let mut names = std::collections::BTreeSet::new();
-        for flag in table::rows() {
-            assert!(names.insert(flag.name), "two rows for {}", flag.name);
+        for flag in all_flags() {
+            assert!(names.insert(flag.name), "{} is in the table twice", flag.name);
             if !flag.default.is_empty() {
                 assert_eq!(flag.kind.check(flag.default), Ok(()), "default of {}", flag.name);
             }
-            assert!(flag.help.is_empty() == (flag.support == Support::Historic), "help of {}", flag.name);
+            assert!(flag.help.is_empty() == (flag.support == Support::Obsolete), "help of {}", flag.name);
             match flag.support {
-                Support::SpelledNow(now) => {
-                    let now = table::find(now).unwrap_or_else(|| panic!("{} points nowhere", flag.name));
+                Support::RenamedTo(now) => {
+                    let now = table::find(now)
+                        .unwrap_or_else(|| panic!("the replacement of {} is not in the table", flag.name));
                     assert_eq!(now.kind, flag.kind, "{}", flag.name);
                 }
-                Support::GateNow(gate) => assert!(GATES.iter().any(|known| known.name == gate), "{gate}"),
+                Support::ReplacedByGate(gate) => {
+                    assert!(GATES.iter().any(|known| known.name == gate), "{gate}")
+                }
                 _ => {}
             }
         }
     }
 
-    /// The list was printed by etcd 3.6.16's own flag set: a name and its default a line.
+    /// The file lists the name and default of each flag, as printed by etcd 3.6.16's own flag set.
     #[test]
-    fn the_names_and_defaults_are_those_of_etcd() {
+    fn names_and_defaults_match_etcd() {
         let etcd: Vec<(&str, &str)> = include_str!("etcd_3_6_16.tsv")
             .lines()
             .map(|line| line.split_once('\t').expect("a name and a default"))
             .collect();
-        let mut ours: Vec<(&str, &str)> = table::rows()
+        let mut ours: Vec<(&str, &str)> = all_flags()
             .filter(|flag| !flag.name.starts_with("kontiki-"))
             .map(|flag| (flag.name, flag.default))
             .collect();
         ours.sort_unstable();
         assert_eq!(ours.len(), etcd.len());
-        // Empty in etcd's flag set; these are in force, and what its help says.
-        let in_force = [("backend-bbolt-freelist-type", "map"), ("warning-unary-request-duration", "300ms")];
+        // These defaults are empty in etcd's flag set. Ours are the effective values, which etcd's help also
+        // shows.
+        let effective = [("backend-bbolt-freelist-type", "map"), ("warning-unary-request-duration", "300ms")];
         for (ours, etcd) in ours.into_iter().zip(etcd) {
             assert!(
-                ours == etcd || (ours.0 == etcd.0 && in_force.contains(&ours)),
+                ours == etcd || (ours.0 == etcd.0 && effective.contains(&ours)),
                 "{ours:?} is {etcd:?} in etcd"
             );
         }
     }
 
     #[test]
-    fn variables_follow_from_names() {
-        assert_eq!(variable("listen-client-urls"), "ETCD_LISTEN_CLIENT_URLS");
-        assert_eq!(variable("test.outputdir"), "ETCD_TEST.OUTPUTDIR");
+    fn environment_variable_names_are_derived_from_flag_names() {
+        assert_eq!(env_var_name("listen-client-urls"), "ETCD_LISTEN_CLIENT_URLS");
+        assert_eq!(env_var_name("test.outputdir"), "ETCD_TEST.OUTPUTDIR");
     }
 
     #[test]
-    fn a_config_file_replaces_flags_and_variables() {
-        let given = served("--name=flag --config-file=c.yml", &[("ETCD_HEARTBEAT_INTERVAL", "7")]);
-        assert_eq!((given.text("name"), given.uint("heartbeat-interval")), ("from-file", 100));
-        assert_eq!(served("", &[("ETCD_CONFIG_FILE", "c.yml")]).text("name"), "from-file");
+    fn config_file_replaces_flags_and_variables() {
+        let values = values_of("--name=flag --config-file=c.yml", &[("ETCD_HEARTBEAT_INTERVAL", "7")]);
+        assert_eq!((values.text("name"), values.uint("heartbeat-interval")), ("from-file", 100));
+        assert_eq!(values_of("", &[("ETCD_CONFIG_FILE", "c.yml")]).text("name"), "from-file");
     }
 
     #[test]
-    fn a_missing_config_file_is_etcds_error() {
+    fn missing_config_file_gives_the_same_error_as_etcd() {
         match read_line("--config-file=/nonexistent", &[]) {
             Outcome::Failed(failure) => {
                 assert_eq!(failure.error(), "open /nonexistent: no such file or directory");
@@ -173,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stray_argument_ends_the_start() {
+    fn positional_argument_is_rejected() {
         for (line, arg) in
             [("foo", "foo"), ("--pre-vote false", "false"), ("-- --name", "--name"), ("-", "-")]
         {
@@ -187,19 +142,20 @@ mod tests {
     }
 
     #[test]
-    fn version_wins_over_variables() {
+    fn version_flag_is_handled_before_the_environment_is_read() {
         match read_line("--version", &[("ETCD_HEARTBEAT_INTERVAL", "abc")]) {
-            Outcome::Answer(answer) => {
-                assert!(answer.stdout.starts_with("etcd Version: 3.6.16\n"));
-                assert_eq!((answer.stdout.lines().count(), answer.code), (4, 0));
+            Outcome::EarlyExit(exit) => {
+                assert!(exit.stdout.starts_with("etcd Version: 3.6.16\n"));
+                assert_eq!((exit.stdout.lines().count(), exit.code), (4, 0));
             }
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn changed_is_about_meaning() {
-        let given = served("--pre-vote=T --election-timeout=0x3e8 --corrupt-check-time=0m --auto-tls", &[]);
+    fn is_changed_compares_parsed_values() {
+        let values =
+            values_of("--pre-vote=T --election-timeout=0x3e8 --corrupt-check-time=0m --auto-tls", &[]);
         for (name, changed) in [
             ("pre-vote", false),
             ("election-timeout", false),
@@ -207,7 +163,7 @@ mod tests {
             ("auto-tls", true),
             ("cert-file", false),
         ] {
-            assert_eq!(given.is_changed(table::find(name).unwrap()), changed, "{name}");
+            assert_eq!(values.is_changed(table::find(name).unwrap()), changed, "{name}");
         }
     }
 }

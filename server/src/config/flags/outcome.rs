@@ -1,25 +1,25 @@
-//! What a start says before it serves, or instead: text for the terminal, lines for a log that is not open
-//! yet.
+//! Output that is produced before the logger is open: text for the terminal, deferred log messages, and
+//! startup errors.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
 
 use crate::telemetry::logging::{Level, Logger, Value};
 
-/// Text to print before the process ends.
+/// Text to print, after which the process exits without starting a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
-    /// For standard output.
+pub struct EarlyExit {
+    /// The text for standard output.
     pub stdout: String,
-    /// For standard error.
+    /// The text for standard error.
     pub stderr: String,
-    /// Exit status.
+    /// The exit status.
     pub code: u8,
 }
 
-impl Answer {
-    /// Prints both texts; what a closed pipe refuses is nobody's loss. The exit status is the caller's to
-    /// return.
+impl EarlyExit {
+    /// Prints both texts and returns the exit status for `main` to return. Write errors, such as a closed
+    /// pipe, are ignored.
     pub fn print(&self) -> ExitCode {
         let _ = io::stdout().write_all(self.stdout.as_bytes());
         let _ = io::stderr().write_all(self.stderr.as_bytes());
@@ -27,66 +27,66 @@ impl Answer {
     }
 }
 
-/// One line for the log, noted before there is a logger.
+/// A log message that is kept until the logger is open.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
-    /// Level.
+pub struct DeferredLog {
+    /// The log level.
     pub level: Level,
-    /// Message.
+    /// The message text.
     pub msg: String,
-    /// Fields.
-    pub fields: Vec<(&'static str, Field)>,
+    /// The structured fields, as `(key, value)` pairs.
+    pub fields: Vec<(&'static str, LogField)>,
 }
 
-/// A field of a [`Note`].
+/// The value of a field of a [`DeferredLog`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Field {
-    /// One text.
+pub enum LogField {
+    /// A string.
     Text(String),
-    /// Several.
+    /// A list of strings.
     List(Vec<String>),
 }
 
-impl From<&str> for Field {
-    fn from(text: &str) -> Field {
-        Field::Text(text.to_owned())
+impl From<&str> for LogField {
+    fn from(text: &str) -> LogField {
+        LogField::Text(text.to_owned())
     }
 }
 
-impl From<String> for Field {
-    fn from(text: String) -> Field {
-        Field::Text(text)
+impl From<String> for LogField {
+    fn from(text: String) -> LogField {
+        LogField::Text(text)
     }
 }
 
-impl From<Vec<String>> for Field {
-    fn from(texts: Vec<String>) -> Field {
-        Field::List(texts)
+impl From<Vec<String>> for LogField {
+    fn from(texts: Vec<String>) -> LogField {
+        LogField::List(texts)
     }
 }
 
-impl Value for Field {
+impl Value for LogField {
     fn write_json(&self, out: &mut String) {
         match self {
-            Field::Text(text) => text.write_json(out),
-            Field::List(texts) => texts.write_json(out),
+            LogField::Text(text) => text.write_json(out),
+            LogField::List(texts) => texts.write_json(out),
         }
     }
 }
 
-impl Note {
-    /// A line without fields.
-    pub fn new(level: Level, msg: impl Into<String>) -> Note {
-        Note { level, msg: msg.into(), fields: Vec::new() }
+impl DeferredLog {
+    /// Creates a message without fields.
+    pub fn new(level: Level, msg: impl Into<String>) -> DeferredLog {
+        DeferredLog { level, msg: msg.into(), fields: Vec::new() }
     }
 
-    /// The same with one more field.
-    pub fn with(mut self, key: &'static str, value: impl Into<Field>) -> Note {
+    /// Appends a field to the message.
+    pub fn with(mut self, key: &'static str, value: impl Into<LogField>) -> DeferredLog {
         self.fields.push((key, value.into()));
         self
     }
 
-    /// Logs the line.
+    /// Writes the message to `log`.
     #[track_caller]
     pub fn log(&self, log: &Logger) {
         let fields: Vec<(&str, &dyn Value)> =
@@ -95,45 +95,40 @@ impl Note {
     }
 }
 
-/// A start that ends. The process logs `notes`, then `last`, and exits with status 1.
+/// An error that stops startup, in the form of the log messages that report it.
+///
+/// The process logs all the messages and exits with status 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// What was noted on the way.
-    pub notes: Vec<Note>,
-    /// The line that says why.
-    pub last: Note,
+    /// The messages that were collected before the error.
+    pub notes: Vec<DeferredLog>,
+    /// The message that reports the error. It is logged last.
+    pub last: DeferredLog,
 }
 
 impl Failure {
-    /// A value or a combination of values is wrong: etcd's `failed to verify flags`.
-    pub fn verify(notes: Vec<Note>, error: impl Into<Field>) -> Failure {
-        Failure { notes, last: Note::new(Level::Warn, "failed to verify flags").with("error", error) }
+    /// Creates the error for an invalid flag value or combination of values. It is logged as
+    /// `failed to verify flags`, as in etcd.
+    pub fn verify(notes: Vec<DeferredLog>, error: impl Into<LogField>) -> Failure {
+        Failure { notes, last: DeferredLog::new(Level::Warn, "failed to verify flags").with("error", error) }
     }
 
-    /// The configuration is well formed and still cannot be served: etcd's `discovery failed`, whatever the
-    /// reason.
-    pub fn start(notes: Vec<Note>, error: impl Into<Field>) -> Failure {
-        Failure { notes, last: Note::new(Level::Fatal, "discovery failed").with("error", error) }
+    /// Creates the error for a valid configuration with which the server cannot start. As in etcd, it is
+    /// logged as `discovery failed`, whatever the cause.
+    pub fn start(notes: Vec<DeferredLog>, error: impl Into<LogField>) -> Failure {
+        Failure { notes, last: DeferredLog::new(Level::Fatal, "discovery failed").with("error", error) }
     }
 
-    /// The reason alone.
+    /// Returns the `error` field of the last message, or an empty string if there is none.
     pub fn error(&self) -> &str {
         match self.last.fields.iter().find(|(key, _)| *key == "error") {
-            Some((_, Field::Text(text))) => text.as_str(),
+            Some((_, LogField::Text(text))) => text.as_str(),
             _ => "",
         }
     }
 
-    /// Logs all lines. The caller flushes the log and exits with status 1.
+    /// Logs all the messages. The caller then flushes the log and exits with status 1.
     pub fn log(&self, log: &Logger) {
-        self.notes.iter().chain([&self.last]).for_each(|note| note.log(log));
+        self.notes.iter().chain([&self.last]).for_each(|entry| entry.log(log));
     }
-}
-
-/// The system's sentence as Go writes it: lower case, without the error's number.
-pub(crate) fn reason(error: &io::Error) -> String {
-    let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or(&text);
-    let mut chars = text.chars();
-    chars.next().map_or(String::new(), |first| first.to_lowercase().chain(chars).collect())
 }

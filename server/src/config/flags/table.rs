@@ -1,72 +1,81 @@
-//! Every flag, one row each.
+//! The table of all server flags.
 //!
-//! A row says what the flag is called, what values it takes, what it is when nothing sets it, how far this
-//! server supports it, and its help. The environment variable follows from the name. Names, defaults and
-//! meaning are those of etcd 3.6; the rows of the last section are our own.
+//! Each entry gives the flag's name, type, default, level of support and help text. The name of the
+//! environment variable is derived from the flag's name. Names, defaults and meanings are those of etcd 3.6,
+//! except for the flags that begin with `kontiki-`.
 //!
-//! The rule for [`Support`]: a flag whose absence here would leave data or doors less safe than its user
-//! asked for is refused; every other one is taken, and says in the log that nothing comes of it.
+//! A flag for a feature that Kontiki lacks is rejected if ignoring it would make the data or the server's
+//! ports less safe than the operator intended. Any other such flag is accepted, and a log message says that
+//! it has no effect.
+//!
+//! After changing the table, regenerate `docs/reference/flags.md` with `UPDATE_DOCS=1 cargo test -p
+//! kontiki-server flag_reference`.
 
-use super::kind::Kind;
+use super::kind::ValueKind;
 
-/// One row.
+/// The definition of one flag.
 #[derive(Clone, Copy, Debug)]
 pub struct Flag {
-    /// Name without dashes.
+    /// The name without leading dashes.
     pub name: &'static str,
-    /// What values it takes.
-    pub kind: Kind,
-    /// Value when nothing sets it.
+    /// The type of the value.
+    pub kind: ValueKind,
+    /// The default value, in the syntax of the command line.
     pub default: &'static str,
-    /// How far it is supported.
+    /// The extent to which Kontiki implements the flag.
     pub support: Support,
-    /// Help, one or more lines.
+    /// The help text, as one paragraph. It is empty for obsolete flags.
     pub help: &'static str,
 }
 
-/// What this server makes of a flag.
+/// The extent to which Kontiki implements a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
-    /// It does what it does in etcd.
-    Works,
-    /// The thing it tunes does not exist here, so any value is as good as another: one info line with the
-    /// reason.
-    Inert(&'static str),
-    /// Safe to go without for now: one warning with what is missing.
-    NotBuilt(&'static str),
-    /// Going on without it would be unsafe: any value but the default ends the start with this reason.
-    Refused(&'static str),
-    /// An older spelling of that flag.
-    SpelledNow(&'static str),
-    /// An older spelling of a feature gate.
-    GateNow(&'static str),
-    /// Of a long gone etcd; not in the help.
-    Historic,
-    /// Makes the server show itself to a test, or hinders it; not in the help, and said in the log.
-    TestAid,
+    /// The flag works as it does in etcd, or is one of Kontiki's own.
+    Supported,
+    /// The flag tunes a mechanism that Kontiki does not have. A non-default value is logged at info level
+    /// with the given reason.
+    NoEffect(&'static str),
+    /// The feature is missing, but it is safe to run without it. A non-default value is logged as a warning
+    /// with the given consequence.
+    NotImplemented(&'static str),
+    /// The feature is missing, and it would be unsafe to ignore the flag. A non-default value stops startup
+    /// with the given reason.
+    Rejected(&'static str),
+    /// The flag is a deprecated alias of the named flag.
+    RenamedTo(&'static str),
+    /// The flag is a deprecated way to set the named feature gate.
+    ReplacedByGate(&'static str),
+    /// The flag belongs to a much older etcd release. It is ignored and is not shown in the help.
+    Obsolete,
+    /// The flag exposes internals or injects delays for tests. It is not shown in the help, and using it logs
+    /// a warning.
+    TestOnly,
 }
 
-use Kind::{AnyOf, Bool, Gates, Ignored, Int, List, Names, OneOf, Origins, Span, Text, Uint, Uint32, Urls};
-use Support::{GateNow, Historic, Inert, NotBuilt, Refused, SpelledNow, TestAid, Works};
+use Support::{NoEffect, NotImplemented, Obsolete, Rejected, RenamedTo, ReplacedByGate, Supported, TestOnly};
+use ValueKind::{
+    AnyOf, Bool, Duration, Gates, Ignored, Int, List, OneOf, Origins, Set, Text, Uint, Uint32, Urls,
+};
 
-/// The variable that sets flag `name`.
-pub fn variable(name: &str) -> String {
+/// Returns the name of the environment variable that sets the flag `name`.
+pub fn env_var_name(name: &str) -> String {
     format!("ETCD_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// The row of flag `name`.
+/// Returns the definition of the flag `name`.
 pub fn find(name: &str) -> Option<&'static Flag> {
-    rows().find(|flag| flag.name == name)
+    all_flags().find(|flag| flag.name == name)
 }
 
-/// All rows, in help order.
-pub fn rows() -> impl Iterator<Item = &'static Flag> {
+/// Returns all flags in the order of the help.
+pub fn all_flags() -> impl Iterator<Item = &'static Flag> {
     SECTIONS.iter().flat_map(|(_, flags)| flags.iter())
 }
 
-const fn row(
+const fn define(
     name: &'static str,
-    kind: Kind,
+    kind: ValueKind,
     default: &'static str,
     support: Support,
     help: &'static str,
@@ -74,268 +83,392 @@ const fn row(
     Flag { name, kind, default, support, help }
 }
 
-/// An older spelling: the type and default of the flag or gate it stands for are repeated by its caller.
-const fn old(name: &'static str, kind: Kind, default: &'static str, support: Support) -> Flag {
-    row(name, kind, default, support, "Deprecated spelling.")
+/// Defines a deprecated flag. `kind` must be the type of the flag or feature gate that replaces it.
+const fn deprecated(name: &'static str, kind: ValueKind, default: &'static str, support: Support) -> Flag {
+    define(name, kind, default, support, "Deprecated.")
 }
 
-const fn historic(name: &'static str) -> Flag {
-    row(name, Ignored, "", Historic, "")
+const fn obsolete(name: &'static str) -> Flag {
+    define(name, Ignored, "", Obsolete, "")
 }
 
-const NO_BBOLT: Support = Inert("there is no bbolt backend here; batches follow the disk");
+const NO_BBOLT: Support = NoEffect("Kontiki does not use bbolt, and batches writes at the speed of the disk");
 const NO_V2_DISCOVERY: Support =
-    Refused("etcd 3.7 has no v2 discovery any more; use --discovery-token and --discovery-endpoints");
-const NO_DISCOVERY_DETAIL: Support = Inert("each call to a discovery service has a connection of its own");
-const NO_TRACING: Support = NotBuilt("no spans are exported");
-const MEMBER_SILENCE: Support = Inert("a member that is silent for two election timeouts is dialled again");
-const SELF_PACED: Support = Inert("reclaim of compacted data paces itself");
+    Rejected("v2 discovery was removed in etcd 3.7; use --discovery-token and --discovery-endpoints");
+const NO_DISCOVERY_TUNING: Support =
+    NoEffect("each discovery request uses a new connection and is limited by --discovery-request-timeout");
+const NO_TRACING: Support = NotImplemented("no traces are exported");
+const NO_PEER_TIMEOUT: Support =
+    NoEffect("Kontiki reconnects to a member that is silent for two election timeouts");
+const NO_COMPACTION_TUNING: Support =
+    NoEffect("Kontiki adjusts the rate at which it reclaims compacted data automatically");
 
-/// The sections of the help, and their flags.
+/// All flags, grouped under the headings of the help.
 #[rustfmt::skip]
 pub const SECTIONS: &[(&str, &[Flag])] = &[
     ("Member", &[
-        row("name", Text, "default", Works, "Name of this member, for people."),
-        row("data-dir", Text, "", Works, "Data directory; NAME.etcd when not given."),
-        row("wal-dir", Text, "", Works,
-            "Directory of the log, when it shall lie outside the data directory."),
-        row("snapshot-count", Uint, "10000", Inert("checkpoints have a pace of their own"),
-            "Committed entries between snapshots."),
-        row("heartbeat-interval", Uint, "100", Works, "Heartbeat interval in milliseconds."),
-        row("election-timeout", Uint, "1000", Works,
-            "Election timeout in milliseconds, at least five heartbeats."),
-        row("initial-election-tick-advance", Bool, "true",
-            Inert("who is alone elects itself at once, others wait for a whole timeout"),
-            "Shorten the first election after a start."),
-        row("listen-peer-urls", Urls, "http://localhost:2380", Works, "URLs to listen on for other members."),
-        row("listen-client-urls", Urls, "http://localhost:2379", Works,
-            "URLs to listen on for clients: gRPC, and HTTP unless --listen-client-http-urls is given."),
-        row("listen-client-http-urls", Urls, "", Works,
-            "URLs to listen on for HTTP clients only; the client URLs then serve gRPC only."),
-        row("max-snapshots", Uint, "5", Inert("no snapshot files are kept"),
-            "Snapshot files to keep. Deprecated."),
-        row("max-wals", Uint, "5", Inert("log files are recycled, none is kept for long"),
-            "Log files to keep."),
-        row("memory-mlock", Bool, "false", NotBuilt("memory is not locked"),
-            "Keep all memory from being swapped."),
-        row("quota-backend-bytes", Int, "0", Works,
-            "Bytes of data after which writes are refused with an alarm; 0 is 2 GiB, negative is no quota."),
-        row("backend-bbolt-freelist-type", Text, "map", NO_BBOLT, "Free list of bbolt: map or array."),
-        row("backend-batch-interval", Span, "0s", NO_BBOLT, "Time after which bbolt commits."),
-        row("backend-batch-limit", Int, "0", NO_BBOLT, "Operations after which bbolt commits."),
-        row("max-txn-ops", Uint, "128", Works, "Operations in one transaction, at most."),
-        row("max-request-bytes", Uint, "1572864", Works, "Bytes of one client request, at most."),
-        row("max-concurrent-streams", Uint32, "4294967295", Works,
-            "Streams of one client connection, at most."),
-        row("grpc-keepalive-min-time", Span, "5s", Works, "Least time between pings of a client."),
-        row("grpc-keepalive-interval", Span, "2h0m0s", Works, "Time between pings to a client; 0 is never."),
-        row("grpc-keepalive-timeout", Span, "20s", Works,
-            "Time a client has to answer a ping; 0 is for ever."),
-        row("socket-reuse-port", Bool, "false", Works, "Set SO_REUSEPORT on listeners."),
-        row("socket-reuse-address", Bool, "false", Works, "Set SO_REUSEADDR on listeners."),
-        row("enable-grpc-gateway", Bool, "true", Works, "Serve JSON under /v3."),
-        row("raft-read-timeout", Span, "5s", MEMBER_SILENCE,
-            "Read timeout between members, at least 5s."),
-        row("raft-write-timeout", Span, "5s", MEMBER_SILENCE,
-            "Write timeout between members, at least 5s."),
-        row("feature-gates", Gates, "", Works, "Features to switch, as Name=true,Other=false."),
+        define("name", Text, "default", Supported,
+            "Human-readable name of this member. It must match this member's entry in --initial-cluster."),
+        define("data-dir", Text, "", Supported,
+            "Path of the data directory. If it is not set, NAME.etcd in the working directory is used, \
+             where NAME is the value of --name."),
+        define("wal-dir", Text, "", Supported,
+            "Directory for the write-ahead log (WAL), for example on a dedicated disk. If it is not set, \
+             the WAL is stored in the data directory."),
+        define("snapshot-count", Uint, "10000",
+            NoEffect("Kontiki schedules its checkpoints automatically"),
+            "Number of committed entries after which etcd takes a snapshot."),
+        define("heartbeat-interval", Uint, "100", Supported,
+            "Interval between the leader's heartbeats, in milliseconds."),
+        define("election-timeout", Uint, "1000", Supported,
+            "Time without a heartbeat after which a follower starts an election, in milliseconds. It must \
+             be at least five times --heartbeat-interval and at most 50000."),
+        define("initial-election-tick-advance", Bool, "true",
+            NoEffect("a single member elects itself immediately, and members of larger clusters wait \
+                      for a full election timeout"),
+            "Shorten the first election timeout after startup."),
+        define("listen-peer-urls", Urls, "http://localhost:2380", Supported,
+            "Comma-separated URLs on which to listen for other members."),
+        define("listen-client-urls", Urls, "http://localhost:2379", Supported,
+            "Comma-separated URLs on which to listen for clients. They serve gRPC, and also HTTP unless \
+             --listen-client-http-urls is set. If you set this flag, also set --advertise-client-urls."),
+        define("listen-client-http-urls", Urls, "", Supported,
+            "Comma-separated URLs on which to listen for HTTP clients only. If this flag is set, \
+             --listen-client-urls serves only gRPC."),
+        define("max-snapshots", Uint, "5", NoEffect("Kontiki keeps no snapshot files"),
+            "Deprecated. Maximum number of snapshot files to keep."),
+        define("max-wals", Uint, "5",
+            NoEffect("Kontiki recycles WAL files as soon as they are no longer needed"),
+            "Maximum number of WAL files to keep."),
+        define("memory-mlock", Bool, "false", NotImplemented("memory is not locked"),
+            "Lock the server's memory so that it cannot be swapped out."),
+        define("quota-backend-bytes", Int, "0", Supported,
+            "Data size, in bytes, at which the NOSPACE alarm is raised and writes are rejected. 0 means 2 \
+             GiB, and a negative value disables the quota."),
+        define("backend-bbolt-freelist-type", Text, "map", NO_BBOLT,
+            "Type of bbolt's free list: map or array."),
+        define("backend-batch-interval", Duration, "0s", NO_BBOLT,
+            "Maximum time before bbolt commits a batch."),
+        define("backend-batch-limit", Int, "0", NO_BBOLT,
+            "Maximum number of operations before bbolt commits a batch."),
+        define("max-txn-ops", Uint, "128", Supported,
+            "Maximum number of operations in one transaction."),
+        define("max-request-bytes", Uint, "1572864", Supported,
+            "Maximum size of a client request, in bytes. The highest accepted value is 50331648 (48 MiB)."),
+        define("max-concurrent-streams", Uint32, "4294967295", Supported,
+            "Maximum number of concurrent streams on one client connection."),
+        define("grpc-keepalive-min-time", Duration, "5s", Supported,
+            "Minimum time that a client must wait between its keepalive pings."),
+        define("grpc-keepalive-interval", Duration, "2h0m0s", Supported,
+            "Interval between the keepalive pings that the server sends to a client. 0 disables them."),
+        define("grpc-keepalive-timeout", Duration, "20s", Supported,
+            "Time that a client has to acknowledge a keepalive ping before its connection is closed. 0 \
+             means no limit."),
+        define("socket-reuse-port", Bool, "false", Supported,
+            "Set SO_REUSEPORT on listening sockets, so that another socket can bind the same port."),
+        define("socket-reuse-address", Bool, "false", Supported,
+            "Set SO_REUSEADDR on listening sockets, so that a port can be bound while old connections are \
+             in TIME_WAIT. Kontiki always sets this option."),
+        define("enable-grpc-gateway", Bool, "true", Supported,
+            "Serve the JSON gateway for the v3 API under /v3."),
+        define("raft-read-timeout", Duration, "5s", NO_PEER_TIMEOUT,
+            "Read timeout on peer connections."),
+        define("raft-write-timeout", Duration, "5s", NO_PEER_TIMEOUT,
+            "Write timeout on peer connections."),
+        define("feature-gates", Gates, "", Supported,
+            "Comma-separated feature gates to enable or disable, such as InitialCorruptCheck=true. Kontiki \
+             implements CompactHashCheck, InitialCorruptCheck and LeaseCheckpoint; the other gates are \
+             accepted and have no effect."),
     ]),
     ("Clustering", &[
-        row("initial-advertise-peer-urls", Urls, "http://localhost:2380", Works,
-            "URLs at which other members reach this one."),
-        row("initial-cluster", Text, "default=http://localhost:2380", Works,
-            "Members of a new cluster, as NAME=URL,..."),
-        row("initial-cluster-state", OneOf(&["new", "existing"]), "new", Works,
-            "Start a new cluster, or join an existing one. Only the first start reads it."),
-        row("initial-cluster-token", Text, "etcd-cluster", Works,
-            "Keeps clusters with equal URLs apart: it goes into the ids of a new cluster."),
-        row("advertise-client-urls", Urls, "http://localhost:2379", Works,
-            "URLs at which clients reach this member."),
-        row("discovery", Text, "", NO_V2_DISCOVERY, "URL of a v2 discovery service."),
-        row("discovery-token", Text, "", Works, "Token of the cluster at a v3 discovery service."),
-        row("discovery-endpoints", Names, "", Works, "Endpoints of a v3 discovery service."),
-        row("discovery-dial-timeout", Span, "2s", NO_DISCOVERY_DETAIL, "Discovery: timeout of a dial."),
-        row("discovery-request-timeout", Span, "5s", Works, "Discovery: timeout of a request."),
-        row("discovery-keepalive-time", Span, "2s", NO_DISCOVERY_DETAIL, "Discovery: time between pings."),
-        row("discovery-keepalive-timeout", Span, "6s", NO_DISCOVERY_DETAIL, "Discovery: timeout of a ping."),
-        row("discovery-insecure-transport", Bool, "true", Works, "Discovery: go without TLS."),
-        row("discovery-insecure-skip-tls-verify", Bool, "false", Works,
-            "Discovery: take any server certificate."),
-        row("discovery-cert", Text, "", Works, "Discovery: client certificate."),
-        row("discovery-key", Text, "", Works, "Discovery: key of the client certificate."),
-        row("discovery-cacert", Text, "", Works, "Discovery: CA of the server certificate."),
-        row("discovery-user", Text, "", Works, "Discovery: NAME[:PASSWORD]."),
-        row("discovery-password", Text, "", Works, "Discovery: password."),
-        row("discovery-fallback", OneOf(&["exit", "proxy"]), "exit", Works,
-            "What to do when discovery fails: exit."),
-        row("discovery-proxy", Text, "", NO_V2_DISCOVERY, "HTTP proxy on the way to a v2 discovery service."),
-        row("discovery-srv", Text, "", Works, "DNS domain whose SRV records name the members."),
-        row("discovery-srv-name", Text, "", Works, "Suffix of the SRV service name."),
-        row("strict-reconfig-check", Bool, "true", Works,
-            "Refuse member changes that would cost the quorum."),
-        row("pre-vote", Bool, "true", Works, "Ask before an election whether it could be won."),
-        row("auto-compaction-retention", Text, "0", Works,
-            "What automatic compaction keeps: hours or a duration, or revisions; 0 switches it off."),
-        row("auto-compaction-mode", Text, "periodic", Works,
-            "How to read the retention: periodic or revision."),
-        row("v2-deprecation", AnyOf(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]),
-            "",
-            Inert("there is no v2 store"), "Stage of the v2 store's removal. Deprecated."),
+        define("initial-advertise-peer-urls", Urls, "http://localhost:2380", Supported,
+            "Comma-separated URLs at which the other members can reach this member."),
+        define("initial-cluster", Text, "default=http://localhost:2380", Supported,
+            "Comma-separated NAME=URL pairs that list all members and their peer URLs. The flag is used \
+             only when the data directory is new."),
+        define("initial-cluster-state", OneOf(&["new", "existing"]), "new", Supported,
+            "Use new to create a cluster, or existing to join a running cluster to which this member has \
+             been added. The flag is used only when the data directory is new."),
+        define("initial-cluster-token", Text, "etcd-cluster", Supported,
+            "Token that is hashed into the cluster ID and member IDs of a new cluster. Use the same token \
+             on all members, and different tokens for different clusters."),
+        define("advertise-client-urls", Urls, "http://localhost:2379", Supported,
+            "Comma-separated URLs at which clients can reach this member."),
+        define("discovery", Text, "", NO_V2_DISCOVERY,
+            "URL of a v2 discovery service."),
+        define("discovery-token", Text, "", Supported,
+            "Token that identifies the new cluster at a v3 discovery service. It requires \
+             --discovery-endpoints."),
+        define("discovery-endpoints", Set, "", Supported,
+            "Comma-separated endpoints of the etcd cluster that acts as the v3 discovery service."),
+        define("discovery-dial-timeout", Duration, "2s", NO_DISCOVERY_TUNING,
+            "Timeout for connecting to the discovery service."),
+        define("discovery-request-timeout", Duration, "5s", Supported,
+            "Timeout of one request to the discovery service, including the time to connect."),
+        define("discovery-keepalive-time", Duration, "2s", NO_DISCOVERY_TUNING,
+            "Interval between keepalive pings to the discovery service."),
+        define("discovery-keepalive-timeout", Duration, "6s", NO_DISCOVERY_TUNING,
+            "Time that the discovery service has to acknowledge a keepalive ping."),
+        define("discovery-insecure-transport", Bool, "true", Supported,
+            "Connect without TLS to discovery endpoints that have no URL scheme, unless another discovery \
+             TLS flag is set."),
+        define("discovery-insecure-skip-tls-verify", Bool, "false", Supported,
+            "Accept any server certificate from the discovery service. This is insecure."),
+        define("discovery-cert", Text, "", Supported,
+            "Path of the client certificate to present to the discovery service."),
+        define("discovery-key", Text, "", Supported,
+            "Path of the private key for --discovery-cert."),
+        define("discovery-cacert", Text, "", Supported,
+            "Path of the CA certificates that verify the discovery service."),
+        define("discovery-user", Text, "", Supported,
+            "User for authentication at the discovery service, as NAME or NAME:PASSWORD."),
+        define("discovery-password", Text, "", Supported,
+            "Password for --discovery-user."),
+        define("discovery-fallback", OneOf(&["exit", "proxy"]), "exit", Supported,
+            "Action to take if discovery fails. Only exit is supported."),
+        define("discovery-proxy", Text, "", NO_V2_DISCOVERY,
+            "HTTP proxy for traffic to a v2 discovery service."),
+        define("discovery-srv", Text, "", Supported,
+            "DNS domain whose SRV records list the members of a new cluster."),
+        define("discovery-srv-name", Text, "", Supported,
+            "Suffix of the SRV service name, which distinguishes several clusters in one DNS domain."),
+        define("strict-reconfig-check", Bool, "true", Supported,
+            "Reject membership changes that would cause a loss of quorum."),
+        define("pre-vote", Bool, "true", Supported,
+            "Start an election only after a majority has confirmed that it would grant its vote. This \
+             keeps a member that rejoins after a partition from disrupting the cluster."),
+        define("auto-compaction-retention", Text, "0", Supported,
+            "Amount of history that automatic compaction keeps. In periodic mode it is a duration such as \
+             30m, or a number of hours. In revision mode it is a number of revisions. 0 disables automatic \
+             compaction."),
+        define("auto-compaction-mode", Text, "periodic", Supported,
+            "Meaning of --auto-compaction-retention: periodic for a time span, or revision for a number of \
+             revisions."),
+        define("v2-deprecation",
+            AnyOf(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "",
+            NoEffect("Kontiki has no v2 store"),
+            "Deprecated. Stage of the removal of etcd's v2 store."),
     ]),
     ("Security", &[
-        row("cert-file", Text, "", Works, "Certificate for clients."),
-        row("key-file", Text, "", Works, "Key of that certificate."),
-        row("client-cert-auth", Bool, "false", Works, "Demand a certificate of clients."),
-        row("client-cert-file", Text, "", Works, "Certificate to show when acting as a client."),
-        row("client-key-file", Text, "", Works, "Key of that certificate."),
-        row("client-crl-file", Text, "", Works, "Revoked client certificates."),
-        row("client-cert-allowed-hostname", List, "", Works, "Host names a client certificate may carry."),
-        row("trusted-ca-file", Text, "", Works, "CA of client certificates."),
-        row("auto-tls", Bool, "false", Works, "Serve clients with a certificate made at the start."),
-        row("peer-cert-file", Text, "", Works, "Certificate for other members."),
-        row("peer-key-file", Text, "", Works, "Key of that certificate."),
-        row("peer-client-cert-auth", Bool, "false", Works, "Demand a certificate of other members."),
-        row("peer-client-cert-file", Text, "", Works, "Certificate to show to other members."),
-        row("peer-client-key-file", Text, "", Works, "Key of that certificate."),
-        row("peer-trusted-ca-file", Text, "", Works, "CA of other members' certificates."),
-        row("peer-crl-file", Text, "", Works, "Revoked certificates of members."),
-        row("peer-cert-allowed-cn", List, "", Works, "Common names a member's certificate may carry."),
-        row("peer-cert-allowed-hostname", List, "", Works, "Host names a member's certificate may carry."),
-        row("peer-auto-tls", Bool, "false", Works,
-            "Speak with members under a certificate made at the start."),
-        row("peer-skip-client-san-verification", Bool, "false", Works,
-            "Do not compare a member's address with its certificate."),
-        row("self-signed-cert-validity", Uint, "1", Works,
-            "Years a certificate made at the start is valid."),
-        row("cipher-suites", List, "", Works, "TLS cipher suites to allow."),
-        row("tls-min-version", Text, "TLS1.2", Works, "Least TLS version: TLS1.2 or TLS1.3."),
-        row("tls-max-version", Text, "", Works, "Greatest TLS version: TLS1.2 or TLS1.3."),
-        row("cors", Origins, "*", Works, "Origins that browsers may call from; * is all."),
-        row("host-whitelist", Names, "*", Works,
-            "Host names HTTP requests may name while TLS is off; * is all."),
+        define("cert-file", Text, "", Supported,
+            "Path of the TLS certificate that the server presents to clients."),
+        define("key-file", Text, "", Supported,
+            "Path of the private key for --cert-file."),
+        define("client-cert-auth", Bool, "false", Supported,
+            "Require clients to present a certificate that is signed by a trusted CA."),
+        define("client-cert-file", Text, "", Supported,
+            "Path of the certificate to present when the server acts as a client. If it is not set, \
+             --cert-file is used."),
+        define("client-key-file", Text, "", Supported,
+            "Path of the private key for --client-cert-file."),
+        define("client-crl-file", Text, "", Supported,
+            "Path of the revocation list for client certificates, in DER or PEM format."),
+        define("client-cert-allowed-hostname", List, "", Supported,
+            "Comma-separated host names. A client certificate must be valid for one of them."),
+        define("trusted-ca-file", Text, "", Supported,
+            "Path of the CA certificates that verify clients. Setting this flag makes client certificates \
+             mandatory."),
+        define("auto-tls", Bool, "false", Supported,
+            "Serve clients with a self-signed certificate that is generated in the data directory. The \
+             flag is ignored if --cert-file is set."),
+        define("peer-cert-file", Text, "", Supported,
+            "Path of the TLS certificate that this member presents to other members."),
+        define("peer-key-file", Text, "", Supported,
+            "Path of the private key for --peer-cert-file."),
+        define("peer-client-cert-auth", Bool, "false", Supported,
+            "Require connecting members to present a certificate that is signed by a trusted CA."),
+        define("peer-client-cert-file", Text, "", Supported,
+            "Path of the certificate to present when connecting to other members. If it is not set, \
+             --peer-cert-file is used."),
+        define("peer-client-key-file", Text, "", Supported,
+            "Path of the private key for --peer-client-cert-file."),
+        define("peer-trusted-ca-file", Text, "", Supported,
+            "Path of the CA certificates that verify other members. Setting this flag makes certificates \
+             mandatory for connecting members."),
+        define("peer-crl-file", Text, "", Supported,
+            "Path of the revocation list for the certificates of connecting members, in DER or PEM format."),
+        define("peer-cert-allowed-cn", List, "", Supported,
+            "Comma-separated common names. Another member's certificate must have one of them."),
+        define("peer-cert-allowed-hostname", List, "", Supported,
+            "Comma-separated host names. Another member's certificate must be valid for one of them."),
+        define("peer-auto-tls", Bool, "false", Supported,
+            "Encrypt peer traffic with a self-signed certificate that is generated in the data directory. \
+             Members are not authenticated. The flag is ignored if --peer-cert-file is set."),
+        define("peer-skip-client-san-verification", Bool, "false", Supported,
+            "Do not check that a connecting member's IP address matches the subject alternative names in \
+             its certificate."),
+        define("self-signed-cert-validity", Uint, "1", Supported,
+            "Validity period, in years, of the certificates that --auto-tls and --peer-auto-tls generate."),
+        define("cipher-suites", List, "", Supported,
+            "Comma-separated TLS 1.2 cipher suites to allow, by their Go names. If the flag is not set, \
+             all supported suites are allowed."),
+        define("tls-min-version", Text, "TLS1.2", Supported,
+            "Lowest TLS version to allow: TLS1.2 or TLS1.3."),
+        define("tls-max-version", Text, "", Supported,
+            "Highest TLS version to allow: TLS1.2 or TLS1.3. If the flag is not set, TLS1.3 is the \
+             highest."),
+        define("cors", Origins, "*", Supported,
+            "Comma-separated origins from which browsers may send cross-origin requests. * allows all \
+             origins."),
+        define("host-whitelist", Set, "*", Supported,
+            "Comma-separated host names that are accepted in the Host header of HTTP requests without TLS. \
+             * allows all names."),
     ]),
     ("Auth", &[
-        row("auth-token", Text, "simple", Works, "Kind of auth token with its options: simple or jwt."),
-        row("bcrypt-cost", Uint, "10", Works, "Cost of hashing passwords, 4 to 31."),
-        row("auth-token-ttl", Uint, "300", Works, "Seconds an unused token lives."),
+        define("auth-token", Text, "simple", Supported,
+            "Type of authentication token, simple or jwt, followed by comma-separated options."),
+        define("bcrypt-cost", Uint, "10", Supported,
+            "Cost of the bcrypt algorithm that hashes passwords, from 4 to 31."),
+        define("auth-token-ttl", Uint, "300", Supported,
+            "Time after which an unused simple token expires, in seconds. 0 means 300."),
     ]),
     ("Profiling and Monitoring", &[
-        row("enable-pprof", Bool, "false", NotBuilt("nothing is served under /debug/pprof"),
-            "Serve profiles."),
-        row("metrics", Text, "basic", Works,
-            "Detail of the metrics: basic, or extensive for histograms of gRPC handling times."),
-        row("listen-metrics-urls", Urls, "", Works,
-            "URLs to listen on for metrics and health only."),
-        row("warning-apply-duration", Span, "100ms", Works,
-            "Warn of requests that take longer to apply."),
-        row("warning-unary-request-duration", Span, "300ms", Works,
-            "Warn of unary requests that take longer."),
-        row("enable-distributed-tracing", Bool, "false", NO_TRACING, "Export spans to OpenTelemetry."),
-        row("distributed-tracing-address", Text, "localhost:4317", NO_TRACING,
-            "Tracing: address of the collector."),
-        row("distributed-tracing-service-name", Text, "etcd", NO_TRACING, "Tracing: name of the service."),
-        row("distributed-tracing-instance-id", Text, "", NO_TRACING, "Tracing: id of this instance."),
-        row("distributed-tracing-sampling-rate", Int, "0", NO_TRACING, "Tracing: samples per million spans."),
+        define("enable-pprof", Bool, "false", NotImplemented("no profiling data is served"),
+            "Serve profiling data under /debug/pprof."),
+        define("metrics", Text, "basic", Supported,
+            "Level of detail of the metrics: basic, or extensive to add histograms of gRPC handling time."),
+        define("listen-metrics-urls", Urls, "", Supported,
+            "Comma-separated additional URLs that serve only metrics and health checks."),
+        define("warning-apply-duration", Duration, "100ms", Supported,
+            "Log a warning when a request takes longer than this duration to apply."),
+        define("warning-unary-request-duration", Duration, "300ms", Supported,
+            "Log a warning when a unary request takes longer than this duration. 0 means 300ms."),
+        define("enable-distributed-tracing", Bool, "false", NO_TRACING,
+            "Export traces to an OpenTelemetry collector."),
+        define("distributed-tracing-address", Text, "localhost:4317", NO_TRACING,
+            "Address of the OpenTelemetry collector."),
+        define("distributed-tracing-service-name", Text, "etcd", NO_TRACING,
+            "Service name to report in traces."),
+        define("distributed-tracing-instance-id", Text, "", NO_TRACING,
+            "Instance ID to report in traces."),
+        define("distributed-tracing-sampling-rate", Int, "0", NO_TRACING,
+            "Number of spans to sample out of every million."),
     ]),
     ("Logging", &[
-        row("logger", Text, "zap", Works, "Kind of logger: zap."),
-        row("log-outputs", Names, "default", Works,
-            "Where logs go: default, stderr, stdout, systemd/journal or files; /dev/null discards them."),
-        row("log-level", Text, "info", Works,
-            "Least level to log: debug, info, warn, error, dpanic, panic or fatal."),
-        row("log-format", Text, "json", Works, "Form of the lines: json or console."),
-        row("enable-log-rotation", Bool, "false", NotBuilt("log files are not rotated"),
-            "Rotate the log file."),
-        row("log-rotation-config-json", Text,
+        define("logger", Text, "zap", Supported,
+            "Logging implementation. Only zap, which selects etcd's structured log format, is supported."),
+        define("log-outputs", Set, "default", Supported,
+            "Comma-separated log destinations: stderr, stdout or file paths. The values default and \
+             systemd/journal mean stderr, and /dev/null discards all log messages."),
+        define("log-level", Text, "info", Supported,
+            "Lowest level of the messages to log: debug, info, warn, error, dpanic, panic or fatal."),
+        define("log-format", Text, "json", Supported,
+            "Format of log messages: json or console."),
+        define("enable-log-rotation", Bool, "false", NotImplemented("log files are not rotated"),
+            "Rotate the log file that is named in --log-outputs."),
+        define("log-rotation-config-json", Text,
             r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#,
-            NotBuilt("log files are not rotated"), "How to rotate the log file."),
+            NotImplemented("log files are not rotated"),
+            "Settings for log rotation, in JSON."),
     ]),
     ("Features", &[
-        row("corrupt-check-time", Span, "0s", Works,
-            "Time between comparisons of all members; 0 is never."),
-        row("compact-hash-check-time", Span, "1m0s", Works,
-            "Time between comparisons of compaction hashes, with the feature gate CompactHashCheck."),
-        row("compaction-batch-limit", Int, "0", SELF_PACED,
-            "Revisions one step of a compaction drops; 0 is 1000."),
-        row("compaction-sleep-interval", Span, "0s", SELF_PACED,
-            "Pause between steps of a compaction; 0 is 10ms."),
-        row("watch-progress-notify-interval", Span, "0s", Works,
-            "Time between progress notifications of an idle watch; 0 is 10m."),
-        row("bootstrap-defrag-threshold-megabytes", Uint, "0", Inert("no defragmentation is ever needed"),
-            "Defragment at the start when it frees so much."),
-        row("max-learners", Int, "1", Works, "Learners in the cluster, at most."),
-        row("downgrade-check-time", Span, "5s", Inert("downgrades are refused"),
-            "Time between looks at a running downgrade."),
-        row("snapshot-catchup-entries", Uint, "5000", Works,
-            "Entries kept for followers that lag, at most."),
+        define("corrupt-check-time", Duration, "0s", Supported,
+            "Interval at which the leader compares the data hashes of all members to detect corruption. 0 \
+             disables the check."),
+        define("compact-hash-check-time", Duration, "1m0s", Supported,
+            "Interval at which the leader compares the hashes that members compute during compaction. The \
+             check requires the CompactHashCheck feature gate."),
+        define("compaction-batch-limit", Int, "0", NO_COMPACTION_TUNING,
+            "Maximum number of revisions that one compaction batch deletes. 0 means 1000."),
+        define("compaction-sleep-interval", Duration, "0s", NO_COMPACTION_TUNING,
+            "Pause between compaction batches. 0 means 10ms."),
+        define("watch-progress-notify-interval", Duration, "0s", Supported,
+            "Interval between progress notifications on idle watches that request them. 0 means 10m, and \
+             values below 100ms are raised to 100ms."),
+        define("bootstrap-defrag-threshold-megabytes", Uint, "0",
+            NoEffect("Kontiki never needs defragmentation"),
+            "Defragment at startup if that would free at least this many megabytes."),
+        define("max-learners", Int, "1", Supported,
+            "Maximum number of learners in the cluster."),
+        define("downgrade-check-time", Duration, "5s", NoEffect("Kontiki does not support downgrades"),
+            "Interval between checks of the status of a downgrade."),
+        define("snapshot-catchup-entries", Uint, "5000", Supported,
+            "Maximum number of Raft entries that are kept so that a lagging follower can catch up without \
+             a snapshot."),
     ]),
     ("Unsafe", &[
-        row("force-new-cluster", Bool, "false", Works,
-            "Make this member a cluster of one, keeping its data."),
-        row("unsafe-no-fsync", Bool, "false", Works,
-            "Never sync to disk. A crash may lose acknowledged writes."),
+        define("force-new-cluster", Bool, "false", Supported,
+            "Remove all other members at startup and continue as a single-member cluster with this \
+             member's data. Use it only to recover from a permanent loss of quorum."),
+        define("unsafe-no-fsync", Bool, "false", Supported,
+            "Do not sync writes to disk. A crash may lose acknowledged writes."),
     ]),
     ("Kontiki", &[
-        row("kontiki-driver", OneOf(&["auto", "io_uring", "portable"]), "auto", Works,
-            "What carries sockets and the log: io_uring, or the slower epoll and a log thread; auto is io_uring where it works."),
-        row("kontiki-executors", Uint, "0", Works,
-            "Cores that serve clients, that of the log included; 0 is as many as fit the host."),
-        row("kontiki-log-mode", OneOf(&["auto", "dsync", "fdatasync"]), "auto", Works,
-            "How log writes are made durable; auto measures the disk at the start."),
-        row("kontiki-client-cert-allowed-cn", List, "", Works,
-            "Common names a client certificate may carry; in a configuration file client-transport-security.allowed-cn."),
-        row("kontiki-checkpoint-entries", Uint, "300000", TestAid,
-            "Applied entries after which the index is written to disk, at the latest."),
-        row("kontiki-record-disk", Text, "", TestAid,
-            "New file to note all disk operations in, see engine/src/disk/record.rs; outside the data directory."),
-        row("kontiki-stall-reads", Span, "0s", TestAid,
-            "Time every read of cold data waits before it goes to the disk."),
+        define("kontiki-driver", OneOf(&["auto", "io_uring", "epoll", "portable"]), "auto", Supported,
+            "I/O backend for sockets and the WAL: io_uring, epoll or auto. The epoll backend is slower, \
+             but works where io_uring is not available; portable is another name for it. The value auto \
+             selects io_uring if the host supports it."),
+        define("kontiki-executors", Uint, "0", Supported,
+            "Number of threads that serve clients, including the thread that runs Raft and writes the WAL. \
+             0 chooses a number that suits the host."),
+        define("kontiki-log-mode", OneOf(&["auto", "dsync", "fdatasync"]), "auto", Supported,
+            "Method that makes WAL writes durable: dsync writes with O_DSYNC, fdatasync calls fdatasync \
+             after each write, and auto chooses by measuring the disk at startup."),
+        define("kontiki-client-cert-allowed-cn", List, "", Supported,
+            "Comma-separated common names. A client certificate must have one of them. In a configuration \
+             file, use the key allowed-cn under client-transport-security."),
+        define("kontiki-checkpoint-entries", Uint, "300000", TestOnly,
+            "Maximum number of applied entries between two checkpoints of the index."),
+        define("kontiki-record-disk", Text, "", TestOnly,
+            "Path of a new file, outside the data directory, in which all disk operations are recorded."),
+        define("kontiki-stall-reads", Duration, "0s", TestOnly,
+            "Delay to add to every read that misses the cache and goes to the disk."),
     ]),
     ("Other", &[
-        row("config-file", Text, "", Works,
-            "YAML or JSON file to read; all other flags and variables are then ignored."),
-        row("version", Bool, "false", Works, "Print the version and exit."),
+        define("config-file", Text, "", Supported,
+            "Path of a YAML or JSON configuration file. If it is set, all other flags and environment \
+             variables are ignored."),
+        define("version", Bool, "false", Supported,
+            "Print the version and exit."),
     ]),
     ("Deprecated", &[
-        old("experimental-compact-hash-check-time", Span, "1m0s", SpelledNow("compact-hash-check-time")),
-        old("experimental-corrupt-check-time", Span, "0s", SpelledNow("corrupt-check-time")),
-        old("experimental-compaction-batch-limit", Int, "0", SpelledNow("compaction-batch-limit")),
-        old("experimental-watch-progress-notify-interval", Span, "0s",
-            SpelledNow("watch-progress-notify-interval")),
-        old("experimental-warning-apply-duration", Span, "0s", SpelledNow("warning-apply-duration")),
-        old("experimental-bootstrap-defrag-threshold-megabytes", Uint, "0",
-            SpelledNow("bootstrap-defrag-threshold-megabytes")),
-        old("experimental-memory-mlock", Bool, "false", SpelledNow("memory-mlock")),
-        old("experimental-snapshot-catchup-entries", Uint, "5000", SpelledNow("snapshot-catchup-entries")),
-        old("experimental-compaction-sleep-interval", Span, "0s", SpelledNow("compaction-sleep-interval")),
-        old("experimental-downgrade-check-time", Span, "5s", SpelledNow("downgrade-check-time")),
-        old("experimental-peer-skip-client-san-verification", Bool, "false",
-            SpelledNow("peer-skip-client-san-verification")),
-        old("experimental-enable-distributed-tracing", Bool, "false",
-            SpelledNow("enable-distributed-tracing")),
-        old("experimental-distributed-tracing-address", Text, "localhost:4317",
-            SpelledNow("distributed-tracing-address")),
-        old("experimental-distributed-tracing-service-name", Text, "etcd",
-            SpelledNow("distributed-tracing-service-name")),
-        old("experimental-distributed-tracing-instance-id", Text, "",
-            SpelledNow("distributed-tracing-instance-id")),
-        old("experimental-distributed-tracing-sampling-rate", Int, "0",
-            SpelledNow("distributed-tracing-sampling-rate")),
-        old("experimental-warning-unary-request-duration", Span, "0s",
-            SpelledNow("warning-unary-request-duration")),
-        old("experimental-stop-grpc-service-on-defrag", Bool, "false", GateNow("StopGRPCServiceOnDefrag")),
-        old("experimental-initial-corrupt-check", Bool, "false", GateNow("InitialCorruptCheck")),
-        old("experimental-compact-hash-check-enabled", Bool, "false", GateNow("CompactHashCheck")),
-        old("experimental-txn-mode-write-with-shared-buffer", Bool, "true",
-            GateNow("TxnModeWriteWithSharedBuffer")),
-        old("experimental-enable-lease-checkpoint", Bool, "false", GateNow("LeaseCheckpoint")),
-        old("experimental-enable-lease-checkpoint-persist", Bool, "false", GateNow("LeaseCheckpointPersist")),
+        deprecated("experimental-compact-hash-check-time", Duration, "1m0s",
+            RenamedTo("compact-hash-check-time")),
+        deprecated("experimental-corrupt-check-time", Duration, "0s", RenamedTo("corrupt-check-time")),
+        deprecated("experimental-compaction-batch-limit", Int, "0", RenamedTo("compaction-batch-limit")),
+        deprecated("experimental-watch-progress-notify-interval", Duration, "0s",
+            RenamedTo("watch-progress-notify-interval")),
+        deprecated("experimental-warning-apply-duration", Duration, "0s",
+            RenamedTo("warning-apply-duration")),
+        deprecated("experimental-bootstrap-defrag-threshold-megabytes", Uint, "0",
+            RenamedTo("bootstrap-defrag-threshold-megabytes")),
+        deprecated("experimental-memory-mlock", Bool, "false", RenamedTo("memory-mlock")),
+        deprecated("experimental-snapshot-catchup-entries", Uint, "5000",
+            RenamedTo("snapshot-catchup-entries")),
+        deprecated("experimental-compaction-sleep-interval", Duration, "0s",
+            RenamedTo("compaction-sleep-interval")),
+        deprecated("experimental-downgrade-check-time", Duration, "5s", RenamedTo("downgrade-check-time")),
+        deprecated("experimental-peer-skip-client-san-verification", Bool, "false",
+            RenamedTo("peer-skip-client-san-verification")),
+        deprecated("experimental-enable-distributed-tracing", Bool, "false",
+            RenamedTo("enable-distributed-tracing")),
+        deprecated("experimental-distributed-tracing-address", Text, "localhost:4317",
+            RenamedTo("distributed-tracing-address")),
+        deprecated("experimental-distributed-tracing-service-name", Text, "etcd",
+            RenamedTo("distributed-tracing-service-name")),
+        deprecated("experimental-distributed-tracing-instance-id", Text, "",
+            RenamedTo("distributed-tracing-instance-id")),
+        deprecated("experimental-distributed-tracing-sampling-rate", Int, "0",
+            RenamedTo("distributed-tracing-sampling-rate")),
+        deprecated("experimental-warning-unary-request-duration", Duration, "0s",
+            RenamedTo("warning-unary-request-duration")),
+        deprecated("experimental-stop-grpc-service-on-defrag", Bool, "false",
+            ReplacedByGate("StopGRPCServiceOnDefrag")),
+        deprecated("experimental-initial-corrupt-check", Bool, "false",
+            ReplacedByGate("InitialCorruptCheck")),
+        deprecated("experimental-compact-hash-check-enabled", Bool, "false",
+            ReplacedByGate("CompactHashCheck")),
+        deprecated("experimental-txn-mode-write-with-shared-buffer", Bool, "true",
+            ReplacedByGate("TxnModeWriteWithSharedBuffer")),
+        deprecated("experimental-enable-lease-checkpoint", Bool, "false", ReplacedByGate("LeaseCheckpoint")),
+        deprecated("experimental-enable-lease-checkpoint-persist", Bool, "false",
+            ReplacedByGate("LeaseCheckpointPersist")),
     ]),
-    ("Historic", &[
-        historic("cluster-active-size"), historic("cluster-remove-delay"), historic("cluster-sync-interval"),
-        historic("config"), historic("force"), historic("max-result-buffer"), historic("max-retry-attempts"),
-        historic("peer-heartbeat-interval"), historic("peer-election-timeout"), historic("retry-interval"),
-        historic("snapshot"), historic("v"), historic("vv"), historic("test.coverprofile"),
-        historic("test.outputdir"),
+    ("Obsolete", &[
+        obsolete("cluster-active-size"), obsolete("cluster-remove-delay"), obsolete("cluster-sync-interval"),
+        obsolete("config"), obsolete("force"), obsolete("max-result-buffer"), obsolete("max-retry-attempts"),
+        obsolete("peer-heartbeat-interval"), obsolete("peer-election-timeout"), obsolete("retry-interval"),
+        obsolete("snapshot"), obsolete("v"), obsolete("vv"), obsolete("test.coverprofile"),
+        obsolete("test.outputdir"),
     ]),
 ];

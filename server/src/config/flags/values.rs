@@ -1,96 +1,111 @@
-//! Values as given, read back by type.
-//!
-//! Values are kept as text and were checked when they were set, so reading one back cannot fail; a name
-//! without a row is our own mistake.
+//! Storage for flag values, with typed accessors.
 
 use std::collections::BTreeMap;
 
-use super::gates;
-use super::kind::{self, Kind};
-use super::outcome::Note;
-use super::table::{self, Flag};
 use net::gocompat::duration::GoDuration;
 use net::gocompat::url::Url;
 
-/// Values as given: each of its flag's type, defaults for the rest.
+use super::error::ValueError;
+use super::kind::ValueKind;
+use super::outcome::DeferredLog;
+use super::table::{self, Flag};
+use super::{gates, strconv};
+
+/// The values of all flags. A flag that was not set has its default value.
+///
+/// Values are validated when they are set and are stored as text, so the accessors return no errors.
+///
+/// # Panics
+///
+/// The typed accessors panic if `name` is not in the flag table, and may panic if the flag has a different
+/// type.
 #[derive(Clone, Debug, Default)]
-pub struct Given {
+pub struct FlagValues {
     set: BTreeMap<&'static str, String>,
-    /// Path of the configuration file, when one was read.
+    /// The path of the configuration file, if the values came from one.
     pub config_file: Option<String>,
-    /// What there is to log about how the values were found.
-    pub notes: Vec<Note>,
+    /// Log messages about where the values came from.
+    pub notes: Vec<DeferredLog>,
 }
 
-impl Given {
-    /// Sets `flag` after its type has agreed.
-    pub(super) fn put(&mut self, flag: &'static Flag, text: &str) -> Result<(), String> {
+impl FlagValues {
+    /// Validates `text` and stores it as the value of `flag`.
+    pub(super) fn set(&mut self, flag: &'static Flag, text: &str) -> Result<(), ValueError> {
         flag.kind.check(text)?;
         let text = match (flag.kind, self.set.get(flag.name)) {
-            // Go's feature gates add up when the flag is repeated.
-            (Kind::Gates, Some(before)) => format!("{before},{text}"),
+            // As in etcd, repeated `--feature-gates` flags accumulate.
+            (ValueKind::Gates, Some(before)) => format!("{before},{text}"),
             _ => text.to_owned(),
         };
         self.set.insert(flag.name, text);
         Ok(())
     }
 
-    /// Whether a flag, a variable or the file set `name`.
+    /// Returns true if the command line, an environment variable or the configuration file set `name`.
     pub fn is_set(&self, name: &str) -> bool {
         self.set.contains_key(name)
     }
 
-    /// The value as text; the default when nothing set it.
+    /// Returns the value as text, or the default if the flag was not set.
     pub fn text(&self, name: &str) -> &str {
         match self.set.get(name) {
             Some(text) => text,
-            None => table::find(name).unwrap_or_else(|| panic!("flag {name} has no row")).default,
+            None => table::find(name).unwrap_or_else(|| panic!("flag {name} is not in the table")).default,
         }
     }
 
-    /// Whether the value differs from the default in meaning, not in spelling.
+    /// Returns true if the value differs from the default after parsing. For example, `0m` and `0s` are
+    /// equal.
     pub fn is_changed(&self, flag: &Flag) -> bool {
         let Some(text) = self.set.get(flag.name) else { return false };
         match flag.kind {
-            Kind::Bool => kind::parse_bool(text) != kind::parse_bool(flag.default),
-            Kind::Int => kind::parse_int(text) != kind::parse_int(flag.default),
-            Kind::Uint | Kind::Uint32 => {
-                kind::parse_uint(text, u64::MAX) != kind::parse_uint(flag.default, u64::MAX)
+            ValueKind::Bool => strconv::parse_bool(text) != strconv::parse_bool(flag.default),
+            ValueKind::Int => strconv::parse_int(text) != strconv::parse_int(flag.default),
+            ValueKind::Uint | ValueKind::Uint32 => {
+                strconv::parse_uint(text, u64::MAX) != strconv::parse_uint(flag.default, u64::MAX)
             }
-            Kind::Span => GoDuration::parse(text) != GoDuration::parse(flag.default),
+            ValueKind::Duration => GoDuration::parse(text) != GoDuration::parse(flag.default),
             _ => text != flag.default,
         }
     }
 
-    /// A boolean flag's value.
+    /// Returns the value of a boolean flag.
     pub fn bool(&self, name: &str) -> bool {
-        kind::parse_bool(self.text(name)).expect("checked when set")
+        strconv::parse_bool(self.text(name)).expect("the value was validated when it was set")
     }
 
-    /// A signed flag's value.
+    /// Returns the value of a signed integer flag.
     pub fn int(&self, name: &str) -> i64 {
-        kind::parse_int(self.text(name)).expect("checked when set")
+        strconv::parse_int(self.text(name)).expect("the value was validated when it was set")
     }
 
-    /// An unsigned flag's value.
+    /// Returns the value of an unsigned integer flag.
     pub fn uint(&self, name: &str) -> u64 {
-        kind::parse_uint(self.text(name), u64::MAX).expect("checked when set")
+        strconv::parse_uint(self.text(name), u64::MAX).expect("the value was validated when it was set")
     }
 
-    /// A duration flag's value.
-    pub fn span(&self, name: &str) -> GoDuration {
-        GoDuration::parse(self.text(name)).expect("checked when set")
+    /// Returns the value of a duration flag.
+    pub fn duration(&self, name: &str) -> GoDuration {
+        GoDuration::parse(self.text(name)).expect("the value was validated when it was set")
     }
 
-    /// A URL flag's value; an empty text is no URLs.
+    /// Returns the URLs of a flag, sorted and without duplicates. An empty value gives an empty list.
     pub fn urls(&self, name: &str) -> Vec<Url> {
         match self.text(name) {
             "" => Vec::new(),
-            text => Url::parse_list(text).expect("checked when set"),
+            text => Url::parse_list(text).expect("the value was validated when it was set"),
         }
     }
 
-    /// A list flag's values, in order; an empty text is none.
+    /// Returns the URLs of a flag, or its default URLs if the value is empty, as etcd does.
+    pub fn urls_or_default(&self, name: &str) -> Vec<Url> {
+        match self.urls(name) {
+            urls if urls.is_empty() => FlagValues::default().urls(name),
+            urls => urls,
+        }
+    }
+
+    /// Returns the items of a list flag in their original order. An empty value gives an empty list.
     pub fn list(&self, name: &str) -> Vec<String> {
         match self.text(name) {
             "" => Vec::new(),
@@ -98,16 +113,16 @@ impl Given {
         }
     }
 
-    /// A list flag's values, sorted, each once.
-    pub fn names(&self, name: &str) -> Vec<String> {
+    /// Returns the items of a list flag, sorted and without duplicates.
+    pub fn sorted_list(&self, name: &str) -> Vec<String> {
         let mut names = self.list(name);
         names.sort();
         names.dedup();
         names
     }
 
-    /// The feature gates that `--feature-gates` names.
+    /// Returns the feature gates that `--feature-gates` sets explicitly.
     pub fn gates(&self) -> BTreeMap<&'static str, bool> {
-        gates::parse(self.text("feature-gates")).expect("checked when set")
+        gates::parse(self.text("feature-gates")).expect("the value was validated when it was set")
     }
 }

@@ -34,7 +34,7 @@ impl Sink {
                 let file = OpenOptions::new().append(true).create(true).open(path);
                 Sink::File(file.map_err(|error| {
                     let name = path.display().to_string();
-                    format!("open sink {name:?}: open {name}: {}", crate::config::flags::reason(&error))
+                    format!("open sink {name:?}: open {name}: {}", net::gocompat::os_error::message(&error))
                 })?)
             }
         })

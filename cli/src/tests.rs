@@ -1,0 +1,122 @@
+//! Tests of the whole command tree: its help, its usage errors and its reference page.
+
+use std::fs;
+
+use clap::error::ErrorKind;
+
+use super::*;
+
+/// Parses `line`, which holds the arguments after the program name.
+pub(crate) fn parse_line(line: &str) -> Result<Command, clap::Error> {
+    parse(["kontiki"].into_iter().chain(line.split_whitespace()))
+}
+
+/// Returns every command, parents first, with the words that select it. The path of the root is empty.
+fn all_commands() -> Vec<(String, clap::Command)> {
+    fn visit(path: &str, command: &clap::Command, all: &mut Vec<(String, clap::Command)>) {
+        all.push((path.to_owned(), command.clone()));
+        for child in command.get_subcommands() {
+            visit(format!("{path} {}", child.get_name()).trim_start(), child, all);
+        }
+    }
+    let mut all = Vec::new();
+    visit("", &Cli::command(), &mut all);
+    all
+}
+
+/// Returns the help that `line` requests, after checking that it goes to standard output with status 0.
+fn help(line: &str) -> String {
+    let help = parse_line(line).expect_err(line);
+    assert_eq!(
+        (help.kind(), help.use_stderr(), help.exit_code()),
+        (ErrorKind::DisplayHelp, false, 0),
+        "{line}"
+    );
+    help.to_string()
+}
+
+#[test]
+fn command_definitions_are_consistent() {
+    Cli::command().debug_assert();
+}
+
+#[test]
+fn every_command_has_help_with_an_example() {
+    let commands = all_commands();
+    assert!(commands.iter().any(|(path, _)| path == "utl snapshot restore"));
+    for (path, command) in commands {
+        assert!(command.get_about().is_some(), "`kontiki {path}` has no description");
+        for arg in command.get_arguments() {
+            assert!(arg.get_help().is_some(), "argument {} of `kontiki {path}` has no help", arg.get_id());
+        }
+        for line in [format!("{path} --help"), format!("{path} -h"), format!("help {path}")] {
+            let help = help(&line);
+            let examples = help.split_once("\nExample").map_or("", |(_, examples)| examples);
+            assert!(
+                examples.contains(&format!("kontiki {path}")),
+                "`kontiki {line}` has no example:\n{help}"
+            );
+        }
+    }
+}
+
+#[test]
+fn examples_of_subcommands_are_valid_command_lines() {
+    for (path, command) in all_commands().into_iter().skip(1) {
+        let examples = command.get_after_help().expect(&path).to_string().replace("\\\n", "");
+        for example in examples.lines().filter_map(|line| line.trim_start().strip_prefix("kontiki ")) {
+            parse_line(example).expect(example);
+        }
+    }
+}
+
+#[test]
+fn main_help_lists_the_commands_before_the_server_flags() {
+    for line in ["--help", "-h", "help"] {
+        let help = help(line);
+        let parts = ["\n  utl ", "\n  tune ", "\n  bench ", "\n  --name ", "\n  --unsafe-no-fsync "];
+        assert!(parts.map(|part| help.find(part).expect(part)).is_sorted(), "{help}");
+    }
+}
+
+#[test]
+fn usage_errors_go_to_standard_error_with_status_2() {
+    for line in ["nope", "utl", "utl wal", "utl wal check", "tune disk", "tune disk a b", "help nope"] {
+        let error = parse_line(line).expect_err(line);
+        assert_eq!((error.use_stderr(), error.exit_code()), (true, 2), "{line}");
+    }
+}
+
+#[test]
+fn log_is_an_alias_of_wal() {
+    for args in ["check --wal-dir=w d", "cut --accept-data-loss d"] {
+        let [log, wal] = ["log", "wal"].map(|name| parse_line(&format!("utl {name} {args}")).unwrap());
+        assert_eq!(format!("{log:?}"), format!("{wal:?}"));
+    }
+}
+
+const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test -p kontiki-cli command_reference";
+
+fn command_reference() -> String {
+    let mut page = format!(
+        "# Commands\n\n<!-- This page is generated. To update it, run: {UPDATE_COMMAND} -->\n\n\
+         Without a command, `kontiki` starts the server; see [Server flags](flags.md).\n\
+         A command exits with status 0 on success, 1 on failure, and 2 for a usage error.\n"
+    );
+    for (path, _) in all_commands().into_iter().skip(1) {
+        let help = help(&format!("{path} --help"));
+        let lines: Vec<&str> = help.trim_end().lines().map(str::trim_end).collect();
+        page += &format!("\n## kontiki {path}\n\n```text\n{}\n```\n", lines.join("\n"));
+    }
+    page
+}
+
+#[test]
+fn command_reference_is_up_to_date() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md");
+    if std::env::var_os("UPDATE_DOCS").is_some_and(|value| value == "1") {
+        fs::write(path, command_reference()).unwrap();
+    }
+    let is_current = fs::read_to_string(path).is_ok_and(|page| page == command_reference());
+    assert!(is_current, "docs/reference/cli.md is out of date; run `{UPDATE_COMMAND}`");
+}

@@ -1,0 +1,186 @@
+//! `kontiki utl wal`: checks the write-ahead log (WAL) of a stopped member, and truncates a corrupt one.
+//!
+//! The checking and truncating are done by `engine::wal::inspect`.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use engine::disk::DiskError;
+use engine::disk::file::FileDisk;
+use engine::replica::maintenance::checkpoint_meta::Payload;
+use engine::replica::open::{self, find_voters};
+use engine::wal::recover::RecoverError;
+use engine::wal::{EntryId, Identity, inspect};
+use engine::{pager, replica};
+use server::datadir::{self, DataDir, DataDirError, LOCK_WAIT};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  kontiki utl wal check /var/lib/kontiki
+  kontiki utl wal cut --accept-data-loss /var/lib/kontiki";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Report what the WAL contains, whether it is corrupt, and which entries would be lost.
+    ///
+    /// The command does not modify the data directory. It exits with status 0 whenever it can
+    /// produce a report, even if the report shows corruption.
+    #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl wal check /var/lib/kontiki")]
+    Check(DirArgs),
+
+    /// Truncate a corrupt WAL so that the server can start again. This can lose acknowledged writes.
+    ///
+    /// The command copies the WAL to log.bak in the data directory, and then discards everything
+    /// from the first corrupt block onwards. Run "kontiki utl wal check" first to see which entries
+    /// are affected.
+    #[command(verbatim_doc_comment)]
+    #[command(after_help = "Example:\n  kontiki utl wal cut --accept-data-loss /var/lib/kontiki")]
+    Cut {
+        /// Confirm that the discarded entries may be lost; nothing is changed without this flag
+        #[arg(long)]
+        accept_data_loss: bool,
+
+        #[command(flatten)]
+        dirs: DirArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DirArgs {
+    /// Data directory of the stopped member
+    data_dir: PathBuf,
+
+    /// WAL directory, if the server was started with --wal-dir
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WalToolError {
+    #[error("cutting the WAL can lose acknowledged writes; add --accept-data-loss to do it anyway")]
+    NotConfirmed,
+    #[error("{0} already exists and may be the only copy of an earlier WAL; move it elsewhere first")]
+    BackupExists(PathBuf),
+    #[error("cannot create the backup of the WAL: {0}")]
+    CreateBackup(DiskError),
+    #[error("cannot read the index: {0}")]
+    Index(#[from] pager::MapError),
+    #[error("cannot read the last checkpoint: {0}")]
+    Checkpoint(String),
+    #[error("cannot read the cluster membership: {0}")]
+    Membership(#[from] open::Error),
+    #[error("cannot check the WAL: {0}")]
+    Check(#[from] RecoverError),
+    #[error(transparent)]
+    Cut(#[from] inspect::CutError),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+}
+
+/// Runs `command` and returns the report to print.
+pub(super) fn run(command: Command) -> Result<String, WalToolError> {
+    match command {
+        Command::Check(dirs) => check(&dirs.data_dir, dirs.wal_dir.as_deref()),
+        Command::Cut { accept_data_loss: true, dirs } => cut(&dirs.data_dir, dirs.wal_dir.as_deref()),
+        Command::Cut { accept_data_loss: false, .. } => Err(WalToolError::NotConfirmed),
+    }
+}
+
+/// The files of a stopped member.
+struct OfflineMember {
+    /// The locked data directory. No server can start on it until this value is dropped.
+    dir: DataDir,
+    disk: FileDisk,
+    /// The last Raft entry that the latest checkpoint includes.
+    applied: EntryId,
+}
+
+/// Locks the data directory at `path` and reads its latest checkpoint, without modifying any file.
+fn open_member(path: &Path, wal_dir: Option<&Path>) -> Result<OfflineMember, WalToolError> {
+    let dir = DataDir::open(path, wal_dir, LOCK_WAIT)?;
+    let mut disk = FileDisk::existing(path, dir.log_dir());
+    let applied = match pager::peek(&mut disk)? {
+        Some(bytes) => {
+            Payload::decode(&bytes).map_err(|error| WalToolError::Checkpoint(error.to_string()))?.applied
+        }
+        None => EntryId::default(),
+    };
+    Ok(OfflineMember { dir, disk, applied })
+}
+
+fn check(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
+    let OfflineMember { mut disk, applied, .. } = open_member(path, wal_dir)?;
+    let report = inspect::check(&mut disk, applied.index)?;
+    Ok(format!("{report}\n"))
+}
+
+fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
+    let OfflineMember { dir, mut disk, applied } = open_member(path, wal_dir)?;
+    let backup = path.join("log.bak");
+    if backup.exists() {
+        return Err(WalToolError::BackupExists(backup));
+    }
+    let &datadir::Identity { cluster_id, member_id, ref founders } = dir.identity();
+    let nonce = u64::from_le_bytes(server::lifecycle::random());
+    let mut config = replica::Config::new(cluster_id, member_id, nonce);
+    config.founders = founders.clone();
+    // A single member has to accept the loss. A member of a larger cluster recovers from its peers instead.
+    let voters = find_voters(&config, &mut disk)?;
+    let report = inspect::check(&mut disk, applied.index)?;
+    let mut copy = FileDisk::with_log(&backup, backup.join("log")).map_err(WalToolError::CreateBackup)?;
+    let identity = Identity { cluster: cluster_id, member: member_id };
+    inspect::cut(&mut disk, &mut copy, identity, applied, voters, config.wal, nonce)?;
+    Ok(format!(
+        "{report}\nTruncated the WAL after its last intact block. A copy of the original is in {}.\n",
+        backup.display()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::PathBuf;
+    use std::time::Instant;
+
+    use engine::replica::force_new_cluster::make_alone;
+
+    use super::*;
+
+    /// Creates the data directory of a member with a separate WAL directory, and returns both paths.
+    fn create_member(parent: &Path) -> (PathBuf, PathBuf) {
+        let (path, wal_dir) = (parent.join("data"), parent.join("wal"));
+        let identity = datadir::Identity { cluster_id: 1, member_id: 2, founders: Vec::new() };
+        let mut dir = DataDir::create(&path, Some(&wal_dir), identity).unwrap();
+        let mut config = replica::Config::new(1, 2, 3);
+        config.reserve_bytes = 0;
+        make_alone(config, &mut FileDisk::existing(&path, &wal_dir), 1 << 40, Instant::now()).unwrap();
+        dir.commit(None).unwrap();
+        (path, wal_dir)
+    }
+
+    fn names(path: &Path) -> Vec<PathBuf> {
+        let entries = fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+        let mut names: Vec<_> =
+            entries.flat_map(|path| if path.is_dir() { names(&path) } else { vec![path] }).collect();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn separate_wal_directory_is_checked_without_changes_and_can_be_cut() {
+        let parent = tempfile::tempdir().unwrap();
+        let (path, wal_dir) = create_member(parent.path());
+        let error = check(&path, None).unwrap_err().to_string();
+        assert!(error.contains("--wal-dir"), "{error}");
+        assert!(!path.join("log").exists());
+        let index = fs::read(path.join("index.db")).unwrap();
+        let before = names(parent.path());
+        let report = check(&path, Some(&wal_dir)).unwrap();
+        assert!(report.contains("log of member 2 of cluster 1") && report.ends_with("sound\n"), "{report}");
+        assert_eq!(names(parent.path()), before);
+        assert_eq!(fs::read(path.join("index.db")).unwrap(), index);
+        cut(&path, Some(&wal_dir)).unwrap();
+        assert!(check(&path, Some(&wal_dir)).is_ok());
+        assert!(!path.join("log").exists() && path.join("log.bak").is_dir());
+    }
+}

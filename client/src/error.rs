@@ -1,0 +1,81 @@
+//! The error type of this crate.
+
+use std::io;
+use std::time::Duration;
+
+/// The reason why a request failed.
+///
+/// The message of each variant includes its causes, so it can be logged as it is.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The client was created with an empty list of endpoints.
+    #[error("no endpoints are configured")]
+    NoEndpoints,
+    /// The request failed on every endpoint. Only the last failure is kept.
+    #[error("{address}: {error}")]
+    AllEndpointsFailed {
+        /// The address of the last endpoint that was tried.
+        address: String,
+        /// The failure on that endpoint.
+        error: Box<Error>,
+    },
+    /// The endpoint is secure, but the caller supplied no TLS configuration.
+    #[error("the endpoint uses TLS, but TLS is not configured")]
+    TlsNotConfigured,
+    /// The address of the endpoint cannot be used as a TLS server name or as an HTTP authority.
+    #[error("{0:?} is not a valid server address")]
+    InvalidAddress(String),
+    /// The DNS lookup, the connection attempt or the TLS handshake failed.
+    #[error(transparent)]
+    Connect(#[from] io::Error),
+    /// The server did not respond within the given time.
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
+    /// The connection broke, or the server did not respond with valid HTTP.
+    #[error("{}", with_causes(.0.to_string(), .0.as_ref()))]
+    Http(Box<dyn std::error::Error + Send + Sync>),
+    /// The body of an HTTP response exceeded the given number of bytes.
+    #[error("the response is longer than {0} bytes")]
+    ResponseTooLarge(usize),
+    /// The server issued an authentication token that cannot be sent in an HTTP header.
+    #[error("the server returned a malformed authentication token")]
+    InvalidToken,
+    /// The gRPC call ended with a status other than `OK`.
+    #[error("{}", describe_status(.0))]
+    Rpc(Box<tonic::Status>),
+    /// [`block_on`](crate::block_on) could not create a runtime.
+    #[error("cannot start the client's event loop: {0}")]
+    Runtime(io::Error),
+}
+
+impl From<hyper::Error> for Error {
+    fn from(error: hyper::Error) -> Error {
+        Error::Http(Box::new(error))
+    }
+}
+
+impl From<tonic::Status> for Error {
+    fn from(status: tonic::Status) -> Error {
+        Error::Rpc(Box::new(status))
+    }
+}
+
+/// Returns the server's message, or the numeric status code if there is no message.
+fn describe_status(status: &tonic::Status) -> String {
+    match status.message() {
+        "" => format!("gRPC status {}", status.code() as i32),
+        message => with_causes(message.to_owned(), status),
+    }
+}
+
+/// Appends the causes of `error` to `message`. The top-level messages of hyper and tonic are as vague as
+/// "connection error"; the useful part, such as a TLS alert, is further down the chain.
+fn with_causes(mut message: String, error: &dyn std::error::Error) -> String {
+    for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
+        let cause = cause.to_string();
+        if !message.contains(&cause) {
+            message = format!("{message}: {cause}");
+        }
+    }
+    message
+}

@@ -1,0 +1,63 @@
+//! Chooses between the sources of flag values, and reads them.
+
+use std::io;
+
+use super::outcome::{EarlyExit, Failure};
+use super::values::FlagValues;
+use super::{args, environment, file, help, table};
+
+/// The arguments and the environment that the process was started with.
+pub struct Invocation<'a> {
+    /// The name under which the program was run. It is used only in a log message.
+    pub program: &'a str,
+    /// The command-line arguments after the program name.
+    pub args: &'a [String],
+    /// The environment variables, as `(name, value)` pairs.
+    pub env: &'a [(String, String)],
+    /// A function that reads a whole file. It is called only for the configuration file.
+    pub read_file: &'a dyn Fn(&str) -> io::Result<Vec<u8>>,
+}
+
+/// The result of [`read`].
+#[derive(Debug)]
+pub enum Outcome {
+    /// A server should be started with these values.
+    Serve(FlagValues),
+    /// The help was requested with `-h` or `--help`.
+    Help,
+    /// The version or a usage error should be printed.
+    EarlyExit(EarlyExit),
+    /// A positional argument, an environment variable or the configuration file is invalid.
+    Failed(Failure),
+}
+
+/// Parses the command line, and then reads either the configuration file or the environment.
+pub fn read(invocation: &Invocation<'_>) -> Outcome {
+    let mut values = FlagValues::default();
+    match args::parse(invocation.args, &mut values) {
+        Ok(args::Parsed::Flags) => {}
+        Ok(args::Parsed::Help) => return Outcome::Help,
+        Ok(args::Parsed::Positional(arg)) => {
+            return Outcome::Failed(Failure::verify(Vec::new(), format!("{arg:?} is not a valid flag")));
+        }
+        Err(error) => return Outcome::EarlyExit(help::usage_error(error)),
+    }
+    if values.bool("version") {
+        let stdout = crate::version::text();
+        return Outcome::EarlyExit(EarlyExit { stdout, stderr: String::new(), code: 0 });
+    }
+    let path = match values.text("config-file") {
+        "" => {
+            environment::value(invocation.env, &table::env_var_name("config-file")).unwrap_or("").to_owned()
+        }
+        path => path.to_owned(),
+    };
+    let result = match path.as_str() {
+        "" => environment::apply(invocation.env, &mut values).map(|()| values),
+        _ => file::read(path, invocation.read_file),
+    };
+    match result {
+        Ok(values) => Outcome::Serve(values),
+        Err(failure) => Outcome::Failed(failure),
+    }
+}

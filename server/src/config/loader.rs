@@ -1,0 +1,254 @@
+//! Turns an [`Invocation`] into a [`Config`], or into the reason why no server is started.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use engine::replica::maintenance::corruption_check::Schedule;
+use tuning::profile::Driver;
+
+use super::error::ConfigError;
+use super::flags::{self, DeferredLog, EarlyExit, Failure, FlagValues, Invocation, Outcome};
+use super::settings::{
+    Allowed, ClusterState, Config, HostInfo, Keepalive, LogMode, MetricsDetail, RUNNING, SocketOptions,
+};
+use super::{check, security, support};
+use crate::telemetry::logging::{self, Level};
+
+/// The quota when `--quota-backend-bytes` is 0, as in etcd.
+const QUOTA_BYTES_DEFAULT: u64 = 2 * 1024 * 1024 * 1024;
+
+/// The interval of watch progress notifications when the flag is 0, as in etcd.
+const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
+/// The shortest interval of watch progress notifications, as in etcd.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// The threshold for warnings about slow unary requests when the flag is 0, as in etcd.
+const WARNING_UNARY_DEFAULT: Duration = Duration::from_millis(300);
+
+/// The lifetime of an unused authentication token when the flag is 0, as in etcd.
+const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
+
+/// The number of revisions per compaction batch when the flag is 0, as in etcd.
+const COMPACTION_BATCH_DEFAULT: u64 = 1000;
+
+/// The result of [`load`], which tells the process what to do next.
+#[derive(Debug)]
+pub enum Loaded {
+    /// Start a server with this configuration.
+    Serve(Box<Config>),
+    /// Print the help and exit with status 0. The caller prints it, because the help also lists the
+    /// subcommands, which this crate does not know.
+    Help,
+    /// Print the given text and exit.
+    EarlyExit(EarlyExit),
+    /// Open a logger with these options, log the error, and exit with status 1.
+    Failed(Failure, logging::Options),
+}
+
+/// Reads the flags, environment variables and configuration file of `invocation`, and validates them.
+pub fn load(invocation: &Invocation<'_>, host: &HostInfo) -> Loaded {
+    let running = DeferredLog::new(Level::Info, RUNNING)
+        .with("args", [&[invocation.program.to_owned()], invocation.args].concat());
+    let values = match flags::read(invocation) {
+        Outcome::Serve(values) => values,
+        Outcome::Help => return Loaded::Help,
+        Outcome::EarlyExit(exit) => return Loaded::EarlyExit(exit),
+        Outcome::Failed(failure) => {
+            return Loaded::Failed(with_running(failure, running), Default::default());
+        }
+    };
+    let log = match check::logging(&values) {
+        Ok(log) => log,
+        Err(error @ ConfigError::UnknownLogLevel(_)) => return Loaded::EarlyExit(unknown_level(&error)),
+        Err(error) => {
+            // If a configuration file is invalid, etcd does not log the messages about loading it.
+            let notes = if values.config_file.is_some() { Vec::new() } else { values.notes };
+            let failure = with_running(Failure::verify(notes, error.to_string()), running);
+            return Loaded::Failed(failure, Default::default());
+        }
+    };
+    match validate_and_build(values, &log, host, running) {
+        Ok(config) => Loaded::Serve(Box::new(config)),
+        Err(failure) => Loaded::Failed(failure, log),
+    }
+}
+
+/// Rejects an unknown `--log-level`. The text goes to standard error, because there is no logger yet.
+fn unknown_level(error: &ConfigError) -> EarlyExit {
+    EarlyExit { stdout: String::new(), stderr: format!("panic: {error}\n"), code: 2 }
+}
+
+fn with_running(mut failure: Failure, running: DeferredLog) -> Failure {
+    // In etcd, a conflict between a flag and its environment variable stops startup before the arguments are
+    // logged.
+    if failure.last.level != Level::Fatal {
+        failure.notes.push(running);
+    }
+    failure
+}
+
+/// Validates `values` and builds the configuration.
+///
+/// Messages are collected in etcd's order: validation warnings, deprecated flags, `Running: `, and then the
+/// error, if any.
+fn validate_and_build(
+    mut values: FlagValues,
+    log: &logging::Options,
+    host: &HostInfo,
+    running: DeferredLog,
+) -> Result<Config, Failure> {
+    let from_file = values.config_file.is_some();
+    let mut source_logs = std::mem::take(&mut values.notes);
+    let mut notes = if from_file { Vec::new() } else { std::mem::take(&mut source_logs) };
+    let verified = check::verify(&values, &mut notes);
+    // If a configuration file is invalid, etcd does not log the messages about loading it.
+    if !from_file || verified.is_ok() {
+        notes.append(&mut source_logs);
+        support::log_deprecated(&values, &mut notes);
+    }
+    notes.push(running);
+    if let Err(error) = verified.and_then(|()| support::reject_unsupported(&values)) {
+        let mut failure = Failure::verify(notes, error.to_string());
+        // etcd logs this one error twice, under two different messages.
+        if error == ConfigError::AdvertiseClientUrlsMissing {
+            let error = failure.error().to_owned();
+            failure.notes.push(failure.last);
+            failure.last =
+                DeferredLog::new(Level::Warn, "advertise client URLs are not set").with("error", error);
+        }
+        return Err(failure);
+    }
+    support::log_ineffective(&values, &mut notes);
+    match build(&values, log, host, &mut notes) {
+        Ok(config) => Ok(Config { notes, ..config }),
+        Err(error) => Err(Failure::start(notes, error.to_string())),
+    }
+}
+
+/// Builds the configuration from values that passed validation.
+///
+/// The errors returned here are the ones that etcd detects later, while it starts the server.
+fn build(
+    values: &FlagValues,
+    log: &logging::Options,
+    host: &HostInfo,
+    notes: &mut Vec<DeferredLog>,
+) -> Result<Config, ConfigError> {
+    let effective_name = |name: &'static str| support::effective_name(values, name);
+    let duration = |name: &'static str| values.duration(effective_name(name)).to_std();
+    let optional = |duration: Duration| (!duration.is_zero()).then_some(duration);
+    let name = values.text("name").to_owned();
+    let data_dir = match values.text("data-dir") {
+        "" => {
+            let dir = format!("{name}.etcd");
+            let entry = DeferredLog::new(Level::Warn, "'data-dir' was empty; using default");
+            notes.push(entry.with("data-dir", dir.as_str()));
+            dir
+        }
+        dir => dir.to_owned(),
+    };
+    let (advertise_peer, advertise_client_urls) = check::advertised(values, host, notes);
+    let gates = support::gates(values);
+    let (tls, peer_security, client_security) = security::tls_settings(values, &data_dir, notes)?;
+    Ok(Config {
+        tls,
+        cipher_suites: values.list("cipher-suites"),
+        peer_security,
+        client_security,
+        data_dir: data_dir.into(),
+        wal_dir: Some(values.text("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from),
+        listen_client_urls: values.urls_or_default("listen-client-urls"),
+        listen_client_http_urls: values.urls("listen-client-http-urls"),
+        listen_metrics_urls: values.urls("listen-metrics-urls"),
+        advertise_client_urls,
+        initial_cluster: check::initial_cluster(values, &advertise_peer),
+        initial_cluster_is_default: !values.is_set("initial-cluster"),
+        initial_cluster_state: match values.text("initial-cluster-state") {
+            "existing" => ClusterState::Existing,
+            _ => ClusterState::New,
+        },
+        discovery: check::discovery(values),
+        force_new_cluster: values.bool("force-new-cluster"),
+        initial_cluster_token: values.text("initial-cluster-token").to_owned(),
+        initial_advertise_peer_urls: advertise_peer,
+        strict_reconfig_check: values.bool("strict-reconfig-check"),
+        pre_vote: values.bool("pre-vote"),
+        listen_peer_urls: values.urls_or_default("listen-peer-urls"),
+        heartbeat: Duration::from_millis(values.uint("heartbeat-interval")),
+        election: Duration::from_millis(values.uint("election-timeout")),
+        snapshot_count: values.uint("snapshot-count"),
+        snapshot_catchup_entries: values.uint(effective_name("snapshot-catchup-entries")),
+        quota_backend_bytes: match values.int("quota-backend-bytes") {
+            0 => Some(QUOTA_BYTES_DEFAULT),
+            bytes => u64::try_from(bytes).ok(),
+        },
+        max_txn_ops: values.uint("max-txn-ops"),
+        max_request_bytes: values.uint("max-request-bytes"),
+        max_concurrent_streams: values.is_set("max-concurrent-streams").then(|| {
+            u32::try_from(values.uint("max-concurrent-streams"))
+                .expect("the value was validated when it was set")
+        }),
+        keepalive: Keepalive {
+            min_time: duration("grpc-keepalive-min-time"),
+            interval: optional(duration("grpc-keepalive-interval")),
+            timeout: optional(duration("grpc-keepalive-timeout")),
+        },
+        socket: SocketOptions {
+            reuse_port: values.bool("socket-reuse-port"),
+            reuse_address: values.bool("socket-reuse-address"),
+        },
+        cors: Allowed::from_names(values.sorted_list("cors")),
+        host_whitelist: Allowed::from_names(values.sorted_list("host-whitelist")),
+        enable_grpc_gateway: values.bool("enable-grpc-gateway"),
+        enable_pprof: values.bool("enable-pprof"),
+        metrics: match values.text("metrics") {
+            "extensive" => MetricsDetail::Extensive,
+            _ => MetricsDetail::Basic,
+        },
+        auto_compaction: check::auto_compaction(values)?,
+        compaction_batch_limit: match values.int(effective_name("compaction-batch-limit")) {
+            limit @ 1.. => limit.unsigned_abs(),
+            _ => COMPACTION_BATCH_DEFAULT,
+        },
+        watch_progress_notify_interval: optional(duration("watch-progress-notify-interval"))
+            .map_or(PROGRESS_INTERVAL_DEFAULT, |interval| interval.max(PROGRESS_INTERVAL_MIN)),
+        warning_apply_duration: duration("warning-apply-duration"),
+        warning_unary_request_duration: optional(duration("warning-unary-request-duration"))
+            .unwrap_or(WARNING_UNARY_DEFAULT),
+        comparisons: Schedule {
+            current_every: optional(duration("corrupt-check-time")),
+            compactions_every: flags::gate_enabled(&gates, "CompactHashCheck")
+                .then(|| duration("compact-hash-check-time")),
+        },
+        initial_corrupt_check: flags::gate_enabled(&gates, "InitialCorruptCheck"),
+        max_learners: values.int("max-learners"),
+        auth_token: values.text("auth-token").to_owned(),
+        bcrypt_cost: check::bcrypt_cost(values, notes),
+        auth_token_ttl: optional(Duration::from_secs(values.uint("auth-token-ttl")))
+            .unwrap_or(TOKEN_TTL_DEFAULT),
+        feature_gates: flags::GATES
+            .iter()
+            .map(|gate| (*gate, flags::gate_enabled(&gates, gate.name)))
+            .collect(),
+        unsafe_no_fsync: values.bool("unsafe-no-fsync"),
+        driver: match values.text("kontiki-driver") {
+            "io_uring" => Some(Driver::Ring),
+            "epoll" | "portable" => Some(Driver::Portable),
+            _ => None,
+        },
+        executors: Some(values.uint("kontiki-executors") as usize).filter(|count| *count > 0),
+        log_mode: match values.text("kontiki-log-mode") {
+            "dsync" => LogMode::Dsync,
+            "fdatasync" => LogMode::Fdatasync,
+            _ => LogMode::Auto,
+        },
+        checkpoint_entries: values.uint("kontiki-checkpoint-entries"),
+        record_disk: Some(values.text("kontiki-record-disk"))
+            .filter(|file| !file.is_empty())
+            .map(PathBuf::from),
+        stall_reads: duration("kontiki-stall-reads"),
+        log: log.clone(),
+        notes: Vec::new(),
+        name,
+    })
+}

@@ -1,0 +1,87 @@
+//! The state that the acceptor, the connector and the reload task of one thread share.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::rejections::RejectionLogLimiter;
+use super::reload::{Ends, Files};
+use super::san_check::SanCache;
+use crate::runtime::{HANDSHAKES_MAX, LOOKUPS_MAX, Runtime, Workers, half_of_processors};
+use crate::telemetry::logging::Logger;
+
+/// The interval at which the TLS files are polled. A change applies to new connections within two polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// The kind of connection that a TLS configuration applies to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Incoming connections from clients.
+    Client,
+    /// Incoming and outgoing connections between members.
+    Peer,
+}
+
+/// The TLS state of one kind of connection on one thread.
+pub(super) struct TlsState {
+    pub runtime: Runtime,
+    pub log: Logger,
+    pub kind: Kind,
+    /// The configurations for new connections. They are replaced when the files change.
+    pub configs: RefCell<Ends>,
+    /// Whether the address of an incoming connection must match its certificate.
+    pub checks_addresses: bool,
+    pub san_cache: Arc<SanCache>,
+    /// Limits the number of concurrent DNS lookups.
+    pub lookups: Workers,
+    /// Limits the number of handshake steps that run concurrently.
+    handshakes: Workers,
+    pub rejections: RefCell<RejectionLogLimiter>,
+}
+
+impl TlsState {
+    pub fn new(runtime: Runtime, log: Logger, kind: Kind, configs: Ends, checks_addresses: bool) -> TlsState {
+        TlsState {
+            runtime,
+            log,
+            kind,
+            configs: RefCell::new(configs),
+            checks_addresses,
+            san_cache: Arc::default(),
+            lookups: Workers::new(LOOKUPS_MAX),
+            handshakes: Workers::new(half_of_processors().min(HANDSHAKES_MAX / 2)),
+            rejections: RefCell::default(),
+        }
+    }
+
+    /// Polls `files` on a background thread, and installs each new valid configuration. Never returns.
+    pub async fn reload_forever(self: Rc<TlsState>, mut files: Files) {
+        loop {
+            self.runtime.sleep(POLL_INTERVAL).await;
+            let poll = move || {
+                let reloaded = files.reload_if_changed();
+                (files, reloaded)
+            };
+            let reloaded;
+            (files, reloaded) = self.runtime.spawn_blocking(poll).await;
+            match reloaded {
+                None => {}
+                Some(Ok(configs)) => {
+                    *self.configs.borrow_mut() = configs;
+                    let msg = "reloaded the TLS files; new connections use them";
+                    self.log.info(msg, &[("tls-info", &files.to_string())]);
+                }
+                Some(Err(error)) => {
+                    let msg = "failed to reload the TLS files; new connections still use the previous ones";
+                    self.log.warn(msg, &[("tls-info", &files.to_string()), ("error", &error.to_string())]);
+                }
+            }
+        }
+    }
+
+    /// Runs a CPU-intensive handshake step on a background thread, after waiting for a free slot.
+    pub async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        self.handshakes.run(self.runtime, work).await
+    }
+}
