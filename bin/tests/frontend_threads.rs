@@ -75,8 +75,8 @@ impl Server {
 #[test]
 fn frontend_threads_serve_writes_reads_health_and_metrics() {
     let mut server = Server::start();
-    assert!(server.bench("put").contains("requests a second"));
-    assert!(server.bench("get").contains("requests a second"));
+    assert!(server.bench("put").contains("requests per second"));
+    assert!(server.bench("get").contains("requests per second"));
     assert!(
         server.http_get("/health").ends_with(r#"{"health":"true","reason":""}"#),
         "{}",

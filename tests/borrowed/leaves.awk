@@ -1,5 +1,5 @@
-# Extracts the results of leaf tests (tests without subtests) from the output of a Go test program that was run
-# with -test.v=test2json.
+# Extracts the results of leaf tests (tests without subtests) from the output of a Go test program that was
+# run with -test.v=test2json.
 #
 # Each output line is "RESULT<tab>SECONDS<tab>NAME", where RESULT is pass, fail or skip. A test that started
 # but never finished, because the test program crashed or timed out, counts as failed.

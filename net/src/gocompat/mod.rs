@@ -11,6 +11,7 @@
 //! - [`tls_errors`] translates rustls errors into the texts of `crypto/tls`.
 
 pub mod duration;
+pub mod os_error;
 pub mod query;
 pub(crate) mod quote;
 pub mod tls_errors;

@@ -53,7 +53,7 @@ impl IoBackend {
         if profile.driver.value == Driver::Portable && config.driver.is_none() {
             log.warn(
                 "io_uring is not available; falling back to the epoll backend",
-                &[("reason", reason), ("lost", &FALLBACK_COST), ("cure", &FALLBACK_REMEDY)],
+                &[("reason", reason), ("lost", &FALLBACK_COST), ("remedy", &FALLBACK_REMEDY)],
             );
         }
         if !profile.direct_io.value {

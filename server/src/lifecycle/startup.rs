@@ -3,15 +3,12 @@
 //! [`prepare`] lists them in order. They use blocking calls on the main thread, and acquire everything that
 //! the server needs to run: credentials, ports, the data directory and the recovered replica.
 
-use std::io;
 use std::sync::Arc;
-use std::time::Instant;
 
 use engine::disk::record::Recorder;
 use engine::replica::open::Opened;
 use engine::types::Member;
 use net::gocompat::duration::GoDuration;
-use net::gocompat::url::Url;
 use net::jwt::Jwt;
 use tuning::probe::limits::{check_open_files, open_files};
 
@@ -21,17 +18,14 @@ use super::listeners::{BoundListener, bind};
 use super::recovery::{Recovery, supports_mmap};
 use super::settings::replica_config;
 use super::signals::Signals;
-use crate::bootstrap::addresses::{LOOK_UP_MAX, resolve_by_system};
-use crate::bootstrap::discovery::srv::look_up_by_system;
-use crate::bootstrap::fetch::{Connection, connect_plainly};
-use crate::bootstrap::{self, Outside};
+use crate::bootstrap::bootstrap;
 use crate::config::{Config, Security};
 use crate::datadir::{self, DataDir, Found, Identity, LOCK_WAIT};
 use crate::disk_io::{BlockingIo, WalIo};
 use crate::runtime::Runtime;
 use crate::runtime::watchdog::{self, WatchdogTick};
 use crate::telemetry::logging::Logger;
-use crate::tls::{self, Ends, Files};
+use crate::tls::{Ends, Files};
 
 /// The resources that startup has acquired.
 pub(super) struct Prepared {
@@ -83,7 +77,8 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let (new_identity, existing_members) = if is_initialized {
         (None, Vec::new())
     } else {
-        let (identity, members) = bootstrap_member(config, &credentials, log)?;
+        let peer_tls = credentials.peer_tls.as_ref().map(|(_, configs)| configs);
+        let (identity, members) = bootstrap(config, peer_tls, log).map_err(RunError::Bootstrap)?;
         (Some(identity), members)
     };
 
@@ -141,27 +136,6 @@ fn load_jwt(config: &Config) -> Result<Option<Arc<Jwt>>, RunError> {
     let seconds = |text: &str| GoDuration::parse(text).map(|ttl| ttl.to_std().as_secs());
     let jwt = Jwt::open(options.strip_prefix(',').unwrap_or(options), seconds, |path| std::fs::read(path));
     jwt.map(|jwt| Some(Arc::new(jwt))).map_err(|error| RunError::Jwt(error.into()))
-}
-
-/// Determines the identity of a member that starts for the first time, and the members of the cluster that it
-/// joins. This may query DNS, a discovery service or the other members.
-fn bootstrap_member(
-    config: &Config,
-    credentials: &Credentials,
-    log: &Logger,
-) -> Result<(Identity, Vec<Member>), RunError> {
-    let peer_tls = credentials.peer_tls.as_ref().map(|(_, configs)| configs);
-    let deadline = Instant::now() + LOOK_UP_MAX;
-    let resolve = |host: &str| resolve_by_system(host, deadline);
-    let connect = |url: &Url, timeout| -> io::Result<Box<dyn Connection>> {
-        let connection = connect_plainly(url, timeout)?;
-        match url.scheme().is_secure() {
-            true => Ok(Box::new(tls::secure_blocking(peer_tls, connection, url.host())?)),
-            false => Ok(connection),
-        }
-    };
-    let io = Outside { resolve: &resolve, connect: &connect, look_up: &look_up_by_system, log };
-    bootstrap::plan(config, io).map_err(RunError::Bootstrap)
 }
 
 /// Locks the existing data directory, or creates one for `new_identity`.

@@ -100,8 +100,8 @@ impl RejectionLog {
             &[
                 ("remote-addr", &remote),
                 ("reason", &reason),
-                ("not-logged-before", &suppressed),
-                ("cure", &remedy(reason)),
+                ("suppressed", &suppressed),
+                ("remedy", &remedy(reason)),
             ],
         );
     }

@@ -121,9 +121,9 @@ impl SlowRequestLog {
         };
         fields.extend(stages.iter().map(|(name, time)| (*name, time as &dyn Value)));
         fields.extend([
-            ("longest-log-write", &wal_write as &dyn Value),
-            ("longest-turn", &iteration),
-            ("not-logged-before", &suppressed),
+            ("longest-wal-write", &wal_write as &dyn Value),
+            ("longest-loop-iteration", &iteration),
+            ("suppressed", &suppressed),
         ]);
         log.warn(text, &fields);
         is_apply

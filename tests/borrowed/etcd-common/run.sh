@@ -7,9 +7,9 @@
 # The suite drives the server with etcdctl, with one and three members, without TLS and with each TLS
 # configuration. skips.tsv lists the tests to skip.
 #
-# The suite uses fixed ports from 20000 up, so it runs in private network namespaces if the system allows that.
-# The membership tests spend most of their time sleeping. Each gets its own namespace and runs in parallel with
-# the rest.
+# The suite uses fixed ports from 20000 up, so it runs in private network namespaces if the system allows
+# that. The membership tests spend most of their time sleeping. Each gets its own namespace and runs in
+# parallel with the rest.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../../.." && pwd)

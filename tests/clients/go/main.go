@@ -2,8 +2,9 @@
 //
 // Usage: clients HOST:PORT
 //
-// The server must be empty. The program prints "ok" on success. Otherwise it prints the failure and exits with
-// status 1. Run it through tests/clients/run.sh, which restarts the server when the program requests that.
+// The server must be empty. The program prints "ok" on success. Otherwise it prints the failure and exits
+// with status 1. Run it through tests/clients/run.sh, which restarts the server when the program requests
+// that.
 package main
 
 import (

@@ -35,7 +35,8 @@ import java.util.stream.Collectors;
  * Tests one server with the jetcd client. Usage: Client HOST:PORT
  *
  * <p>The server must be empty. The program prints "ok" on success. Otherwise it prints the failure and exits
- * with status 1. Run it through tests/clients/run.sh, which restarts the server when the program requests that.
+ * with status 1. Run it through tests/clients/run.sh, which restarts the server when the program requests
+ * that.
  */
 public final class Client {
   private static final long CALL_TIMEOUT_SECONDS = 10;

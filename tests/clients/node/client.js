@@ -1,7 +1,8 @@
 // Tests one server with the etcd3 client for Node.js. Usage: client.js HOST:PORT
 //
-// The server must be empty. The program prints "ok" on success. Otherwise it prints the failure and exits with
-// status 1. Run it through tests/clients/run.sh, which restarts the server when the program requests that.
+// The server must be empty. The program prints "ok" on success. Otherwise it prints the failure and exits
+// with status 1. Run it through tests/clients/run.sh, which restarts the server when the program requests
+// that.
 'use strict';
 
 const assert = require('node:assert');

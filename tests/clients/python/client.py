@@ -166,7 +166,8 @@ def lease(client):
     expired = watcher.take(2)
     equal("expiry", [(event.type, event.kv.key) for event in expired], [(DELETE, b"l/a"), (DELETE, b"l/b")])
     equal("revision shared by both deletions", expired[0].kv.mod_revision, expired[1].kv.mod_revision)
-    # The last renewal was a quarter of the TTL before `renewed`. etcd checks for expired leases twice a second.
+    # The last renewal was a quarter of the TTL before `renewed`. etcd checks for expired leases twice a
+    # second.
     equal("the lease did not expire early", time.monotonic() - renewed > TTL / 2, True)
     equal("TTL of an expired lease", client.time_to_live(lease).TTL, -1)
     requests.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease))

@@ -318,7 +318,7 @@ pub struct RawOutcome {
     pub body: RawBody,
 }
 
-/// The body of a [`RawOutcome`].
+/// The body of a [`RawOutcome`], decoded if possible.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RawBody {
     /// A sequence of gRPC messages, each with its compressed flag.
@@ -360,8 +360,8 @@ pub struct Names {
     tokens: BTreeMap<String, String>,
     /// The user whose token is sent with each call, or `None` to send no token.
     pub speaker: Option<String>,
-    /// Whether the remaining TTL of a lease is compared exactly. If not, all values between one second and the
-    /// granted TTL are equivalent, because the exact value depends on how quickly the calls were made.
+    /// Whether the remaining TTL of a lease is compared exactly. If not, all values between one second and
+    /// the granted TTL are equivalent, because the exact value depends on how quickly the calls were made.
     pub exact_ttls: bool,
 }
 

@@ -5,10 +5,10 @@
 //! codes and messages, and the sequence of HTTP/2 frames. Run with etcd on both sides, it must report no
 //! difference, which validates the test itself.
 //!
-//! Calls come from two sources. [`run_cases`] runs the hand-written cases, each of which covers some *rows* of
-//! the checklist in `tests/differential/rows.toml`. [`run_generated`] sends random KV calls from a seed and
-//! shrinks a failing sequence to a short reproduction. Both use a [`Pair`], which owns the two servers and
-//! records their differences.
+//! Calls come from two sources. [`run_cases`] runs the hand-written cases, each of which covers some *rows*
+//! of the checklist in `tests/differential/rows.toml`. [`run_generated`] sends random KV calls from a seed
+//! and shrinks a failing sequence to a short reproduction. Both use a [`Pair`], which owns the two servers
+//! and records their differences.
 
 pub mod build;
 pub mod call;

@@ -331,8 +331,8 @@ impl Pair {
 
     /// Waits for a state that the servers should reach within `limit`.
     ///
-    /// If timing is checked, this sleeps for `limit`, and the calls that follow verify the state. Otherwise it
-    /// works like [`Pair::wait_until`].
+    /// If timing is checked, this sleeps for `limit`, and the calls that follow verify the state. Otherwise
+    /// it works like [`Pair::wait_until`].
     pub fn wait_within(
         &mut self,
         limit: Duration,

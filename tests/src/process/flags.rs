@@ -81,6 +81,8 @@ pub fn run(binary: &Binary, etcd: bool, targets: &mut Targets) -> Verdict {
     note("second server on the same port", same_port(binary));
     note("environment", environment(binary));
     if !etcd {
+        note("help command", refuse(binary, &refusal(&["help"], 0, "--unsafe-no-fsync")));
+        note("unknown command", refuse(binary, &refusal(&["nope"], 2, "unrecognized subcommand")));
         note("second server on the same data", same_data(binary));
         note("etcd's data directory", foreign(binary, "member/snap/db"));
         note("a directory of unknown files", foreign(binary, "precious.txt"));

@@ -398,7 +398,7 @@ impl Node {
             frontend
                 .replica_dispatcher
                 .conns
-                .entry(way.own.0)
+                .get_mut(way.own.0)
                 .expect("the channel is open")
                 .server
                 .stream_count()

@@ -34,7 +34,7 @@ impl Sink {
                 let file = OpenOptions::new().append(true).create(true).open(path);
                 Sink::File(file.map_err(|error| {
                     let name = path.display().to_string();
-                    format!("open sink {name:?}: open {name}: {}", go_error_text(&error))
+                    format!("open sink {name:?}: open {name}: {}", net::gocompat::os_error::message(&error))
                 })?)
             }
         })
@@ -48,14 +48,6 @@ impl Sink {
             Sink::File(file) => write_and_flush(file, lines),
         };
     }
-}
-
-/// Formats an operating system error as Go does: in lower case and without the error number.
-fn go_error_text(error: &io::Error) -> String {
-    let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or(&text);
-    let mut chars = text.chars();
-    chars.next().map_or(String::new(), |first| first.to_lowercase().chain(chars).collect())
 }
 
 fn write_and_flush(to: &mut impl Write, lines: &[u8]) -> io::Result<()> {

@@ -112,13 +112,13 @@ const SLOW_REQUESTS: &str = r#"
 A KV request that takes longer than `--warning-apply-duration` (default 100 ms) is logged as
 `apply request took too long`. Any other unary request that takes longer than
 `--warning-unary-request-duration` (default 300 ms) is logged as `request stats`. Each thread logs at most
-ten requests per second, and `not-logged-before` gives the number that were skipped since the previous
+ten requests per second, and `suppressed` gives the number that were skipped since the previous
 message. Keys and values are never logged.
 
 ```
 {"level":"warn",...,"msg":"apply request took too long","took":"101.576671ms","expected-duration":"100ms","prefix":"",
  "request":"/etcdserverpb.KV/Put size:6","response":"Ok","queued":"12.4µs","logged":"101.541ms","applied":"0s",
- "sent":"21.1µs","longest-log-write":"101.529161ms","longest-turn":"0s","not-logged-before":0}
+ "sent":"21.1µs","longest-wal-write":"101.529161ms","longest-loop-iteration":"0s","suppressed":0}
 ```
 
 `took` is the time from receiving the request until the response has been written to the socket. It is
@@ -132,8 +132,8 @@ measured once per batch of requests.
 | `applied` (writes), `read` (reads) | The response has been built. |
 | `sent` | The whole response has been written to the socket. For a large response, this depends on how fast the client reads. |
 
-`longest-log-write` is the longest WAL write that ended during the request. A high value points to a slow
-disk. `longest-turn` is the longest event-loop iteration in the same period. A high value points to a large
+`longest-wal-write` is the longest WAL write that ended during the request. A high value points to a slow
+disk. `longest-loop-iteration` is the longest event-loop iteration in the same period. A high value points to a large
 request or to overload. Both are `0s` if nothing took 10 ms or more.
 "#;
 

@@ -1,4 +1,5 @@
-// Command load is a closed-loop load generator that uses etcd's own Go client. The benchmarks in benches/ run it.
+// Command load is a closed-loop load generator that uses etcd's own Go client. The benchmarks in benches/ run
+// it.
 //
 // It puts or gets random keys as fast as the server responds. Each connection is a separate client with
 // -callers concurrent goroutines. The output is the number of completed calls, the elapsed seconds, and the

@@ -140,7 +140,8 @@ async fn watch_over_restart(client: &mut Client) -> Result<(), Box<dyn Error>> {
     let mut want = Vec::new();
     for value in ["before", "after"] {
         if value == "after" {
-            // The restart discards any events that the watcher has not received yet, so the watch must resume.
+            // The restart discards any events that the watcher has not received yet, so the watch must
+            // resume.
             client.restart_server().await?;
         }
         for n in 0..WRITES {

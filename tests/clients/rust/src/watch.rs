@@ -23,7 +23,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Watches the keys that start with `prefix`, from `revision` on. Returns once the watch has been created.
+    /// Watches the keys that start with `prefix`, from `revision` on. Returns once the watch has been
+    /// created.
     pub async fn open(client: WatchClient<Channel>, prefix: &'static str, revision: i64) -> Watcher {
         let (sender, events) = mpsc::unbounded_channel();
         let (created, is_created) = oneshot::channel();
@@ -68,7 +69,8 @@ struct WatchTask {
 }
 
 impl WatchTask {
-    /// Runs until the [`Watcher`] is dropped. Panics if the stream fails for a reason other than a disconnect.
+    /// Runs until the [`Watcher`] is dropped. Panics if the stream fails for a reason other than a
+    /// disconnect.
     async fn run(mut self, disconnects: Arc<AtomicUsize>) {
         while !self.events.is_closed() {
             let Err(status) = self.read_stream().await else { continue };

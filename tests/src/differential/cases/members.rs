@@ -103,8 +103,8 @@ pub const CASES: &[Case] = &[
         rows: &["cluster/2/second-voter", "errors/4/availability"],
         run: |p| {
             p.succeeds(put("members", "2"));
-            // A member ID is a hash of the peer URLs and the current second. Use a new URL, so that the ID cannot
-            // be that of the member which the previous case removed.
+            // A member ID is a hash of the peer URLs and the current second. Use a new URL, so that the ID
+            // cannot be that of the member which the previous case removed.
             p.succeeds(add(&["http://127.0.0.1:5"], false));
             p.wait_within(
                 NO_MAJORITY,

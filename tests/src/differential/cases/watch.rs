@@ -325,8 +325,8 @@ pub const NOTIFIED: &[Case] = &[Case {
     },
 }];
 
-/// Cases that write between progress notifications, which are one second apart. Each step must complete before
-/// the next notification is due.
+/// Cases that write between progress notifications, which are one second apart. Each step must complete
+/// before the next notification is due.
 pub const PROGRESS_TIMING: &[Case] = &[Case {
     rows: &["watch/6/notify"],
     run: |p| {

@@ -176,7 +176,7 @@ fn check_log(log: &[String], time: Duration) -> Result<usize, Failure> {
         let line: serde_json::Value = serde_json::from_str(line)?;
         let text = |key: &str| line[key].as_str().unwrap_or_default().to_owned();
         ensure(text("remote-addr").starts_with("127.0.0.1:"), || line.to_string())?;
-        ensure(!text("cure").is_empty(), || line.to_string())?;
+        ensure(!text("remedy").is_empty(), || line.to_string())?;
         *counts.entry(text("reason")).or_insert(0) += 1;
     }
     let max = 1 + (time.as_secs() / COMPLAINT_INTERVAL.as_secs()) as usize;
